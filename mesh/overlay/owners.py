@@ -6,6 +6,7 @@ A host's state is a map of texts, which only weave-npc interprets. Source: docs/
 import json
 from collections.abc import Callable, Collection, Mapping
 from itertools import chain
+from sys import intern
 
 from mesh.base.errors import ProtocolError
 from mesh.base.names import PeerName
@@ -16,7 +17,9 @@ CHANNEL = "owners"
 # In changes, an empty text withdraws its key.
 Rows = Mapping[str, str]
 # The limits for the state of one host and of all hosts. Each row counts with its texts and its overhead in memory.
-_MAX_HOST_BYTES, _MAX_BYTES, _ROW_BYTES = 1 << 20, 64 << 20, 150
+_MAX_HOST_BYTES, _MAX_BYTES, _ROW_BYTES = 1 << 20, 128 << 20, 150
+# The rows whose keys begin with this are equal on many hosts, and kept once.
+_SHARED_MARK = "#"
 _UPDATES = b"\x01\x04"
 
 
@@ -75,6 +78,8 @@ class OwnerTable:
             previous = held.pop(key, "")
             size -= _measure_row(key, previous)
             if text and size + _measure_row(key, text) <= min(_MAX_HOST_BYTES, _MAX_BYTES - others):
+                if key.startswith(_SHARED_MARK):
+                    key, text = intern(key), intern(text)
                 held[key] = text
                 size += _measure_row(key, text)
             if held.get(key, "") != previous:

@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import logging
+import math
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
@@ -37,6 +38,7 @@ from weave_py.policy.names.servers import TrustedServers
 from weave_py.policy.names.service import EgressNames, Enforcement
 from weave_py.policy.node import NodeMonitor
 from weave_py.policy.node_files import NodeFiles
+from weave_py.policy.pod_watches import PodWatches
 from weave_py.policy.publisher import AddressPublisher
 from weave_py.policy.server import ControlServer
 from weave_py.policy.settings import NpcSettings
@@ -117,7 +119,7 @@ class Standby:
             client=client,
             observe=self.metrics.observe,
         )
-        self.cluster = ClusterWatch(client, self.controller, log)
+        self.cluster = ClusterWatch(client, self.controller, settings, log)
         self.has_ended = False
 
     def take_tasks(self, on_compiled: Callable[[], None]) -> Tasks:
@@ -244,25 +246,41 @@ class PolicyRules(Component):
 class ClusterWatch(Component):
     """Keeps the model in step with the API server, and writes Events and pods' addresses to it."""
 
-    def __init__(self, client: KubeClient, controller: Controller, log: logging.Logger) -> None:
+    def __init__(self, client: KubeClient, controller: Controller, settings: NpcSettings, log: logging.Logger) -> None:
         self._client = client
         self._controller = controller
         self._log = log
         classes: dict[str, type[Informer]] = {NETWORK_POLICY.name: PolicyWatch, NAMESPACE.name: PolicyWatch}
-        self._informers = {kind: classes.get(kind.name, Informer)(kind.resource, kind.trim, log=log) for kind in KINDS}
+        kinds = (kind for kind in KINDS if kind is not POD)
+        self._informers = {kind: classes.get(kind.name, Informer)(kind.resource, kind.trim, log=log) for kind in kinds}
         controller.catch_up.watches += (one for one in self._informers.values() if isinstance(one, PolicyWatch))
         self.events = EventRecorder(controller.node, log, "weave-npc")
         report_forbidden = partial(self.events.record_node_event, "PolicyForbidden")
         self._cluster_policies = ClusterPolicyWatch(client, self._controller, log, report_forbidden)
-        self.publisher = AddressPublisher(client, controller, log)
+        sparse_above = math.inf if settings.standalone else settings.sparse_above
+        self.publisher = AddressPublisher(client, controller, log, sparse_above)
+        trusted_above = math.inf if settings.watches_all_pods else sparse_above
+        self._pods = PodWatches(client, controller, trusted_above, partial(self._apply_change, POD), log)
+        controller.before_first_commit = self._await_remote_pods
         self._unstarted_watches: Tasks = {
             "cluster-policies": self._cluster_policies.feed_controller,
             "aliases": self._watch_aliases,
+            POD.name: self._pods.run,
             **{
                 kind.name: partial(informer.run, client, partial(self._apply_change, kind))
                 for kind, informer in self._informers.items()
             },
         }
+
+    async def start(self) -> None:
+        self._pods.is_sparse = lambda: self.publisher.is_mesh_sparse
+
+    async def _await_remote_pods(self) -> None:
+        await self.publisher.await_other_nodes()
+        await self._pods.await_all_nodes()
+
+    def _list_informers(self) -> Iterable[tuple[Kind[Any, Any], Informer]]:
+        return ((kind, self._pods.main if kind is POD else self._informers[kind]) for kind in KINDS)
 
     def take_watches(self) -> Tasks:
         """Return the tasks that only read, unless they were taken before."""
@@ -281,11 +299,11 @@ class ClusterWatch(Component):
         }
 
     def metrics(self) -> Iterator[MetricFamily]:
-        ages = {kind.resource.plural: informer.age for kind, informer in self._informers.items()}
+        ages = {kind.resource.plural: informer.age for kind, informer in self._list_informers()}
         yield gauge("weavenpc_watch_age_seconds", "Seconds since the API server's last message.", ages, "resource")
 
     def measure_pod_lag(self) -> float:
-        return self._informers[POD].lag
+        return self._pods.main.lag
 
     def _apply_change(self, kind: Kind[Any, Any], change: Change) -> None:
         """Pass a watch's event to the controller. An invalid object is logged and affects nothing else."""
@@ -312,7 +330,7 @@ class ClusterWatch(Component):
         while True:
             failing = {
                 kind.name: informer.error
-                for kind, informer in self._informers.items()
+                for kind, informer in self._list_informers()
                 if informer.error and informer.age > TIMING.api_unreachable_after
             }
             if failing:
@@ -330,7 +348,7 @@ class ClusterWatch(Component):
 
         The API server is queried first, because another plugin's sandbox may have no Pod.
         """
-        network, watch, patience = self._controller.network, self._informers[POD], TIMING.watch_stalled_after
+        network, watch, patience = self._controller.network, self._pods.main, TIMING.watch_stalled_after
         if watch.age < patience:
             return
         awaited = network.list_awaited_pods(time.monotonic() - patience) if network else ()

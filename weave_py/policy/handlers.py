@@ -201,6 +201,7 @@ class RequestHandlers:
             "problems": problems.encode_findings(),
             "awaited": controller.unlisted_kinds(),
             "unpublishedNodes": controller.model.list_unpublished_nodes(),
+            "watchedNodes": None if (watched := controller.model.watched_nodes) is None else sorted(watched),
             "hook": self._node.options.hook.value,
             "bridge": self._node.options.bridge,
             "objects": {

@@ -26,6 +26,9 @@ The mesh is *unsettled* for `TIMING.mesh_settles_after` from each of these event
     our router or another node's leaves  that node still forwards packets, and states its new carrier only later
     an address passes to another pod     a stalled router would leave the address with the previous pod
 
+A large cluster describes its pods too (`weave_py.policy.model.descriptions`), in the mesh alone. Once all its nodes do,
+another node's lack of a router is no cause: every node would write, and that node reads the pods from the API server.
+
 A starting pod does not wait for a write, unless other nodes would take it for its address's previous owner.
 `weave_py.policy.publisher` does the I/O. Source: docs/protocol/extensions.md, "Owners".
 """
@@ -36,7 +39,7 @@ from typing import NamedTuple, Protocol
 
 from weave_py.policy.model.cluster import Model
 from weave_py.policy.model.objects import Carrier, Node, PodKey, make_lingering_key
-from weave_py.policy.model.publications import Pods, Publication
+from weave_py.policy.model.publications import Descriptions, Pods, Publication
 from weave_py.policy.timing import TIMING
 
 # An address, and a key of its pod that stays the same when the pod begins to linger.
@@ -54,6 +57,7 @@ class Annotation(NamedTuple):
 
     carrier: Carrier
     pods: Pods | None  # None if it lists none
+    describer: int | None = None  # as in `Node`
 
 
 class ClusterView(Protocol):
@@ -77,6 +81,8 @@ class PublicationState:
         self.own = Publication()
         # When each pod lost an address, for as long as a node that has missed this may keep the pod.
         self._released: dict[_Holding, float] = {}
+        # Our router's name in the mesh; 0 until it has told us.
+        self.peer = 0
         self._is_connected = False
         self._router_due_at = now + TIMING.router_absent_after
         self._mesh_settles_at = now + TIMING.mesh_settles_after
@@ -98,10 +104,14 @@ class PublicationState:
 
     # --- events ---
 
-    def on_commit(self, pods: Pods, now: float) -> None:
-        """Take the pods whose rules are now in force."""
+    def on_commit(self, pods: Pods, now: float, described: Descriptions | None = None) -> None:
+        """Take the pods whose rules are now in force, and in a large cluster their descriptions."""
         node, own = self._cluster.own_node, self.own
-        if node is None or (node.name, node.boot_id, pods) == (own.node, own.boot_id, own.pods):
+        if node is None:
+            return
+        total = None if described is None else len(described)
+        new = Publication(node.name, node.boot_id, own.version, pods, described or {}, total)
+        if new == own:
             return
         before, after = _list_holdings(own.pods), _list_holdings(pods)
         self._released = {holding: at for holding, at in self._released.items() if now - at < TIMING.linger_limit}
@@ -110,7 +120,7 @@ class PublicationState:
         if any(gained.get(address, pod) != pod for address, pod in self._released):
             self._unsettle_mesh(now)
         # A version is the time since the boot in nanoseconds, so the next process continues our versions.
-        self.own = Publication(node.name, node.boot_id, max(int(now * 1e9), own.version + 1), pods)
+        self.own = new._replace(version=max(int(now * 1e9), own.version + 1))
 
     def on_router_connected(self, now: float) -> None:
         self._is_connected = True
@@ -122,11 +132,15 @@ class PublicationState:
 
     def on_peer_left(self, now: float) -> None:
         """Note that another node's router has left the mesh."""
-        self._unsettle_mesh(now)
+        if not self._do_all_describe():
+            self._unsettle_mesh(now)
 
     def on_written(self, annotation: Annotation) -> None:
         """Note that the API server has accepted a result of `plan_write`."""
         self._annotation = annotation
+
+    def _do_all_describe(self) -> bool:
+        return self.own.total is not None and not self._cluster.model.publications.undescribing_nodes
 
     def _restart_delivery(self, now: float) -> None:
         self._sent = self._delivered = Publication()
@@ -144,7 +158,7 @@ class PublicationState:
         previous, self._sent = self._sent, self.own
         if now >= self._mesh_settles_at:
             self._delivered = self.own
-        return None if previous.version == self.own.version else self.own.encode_changes(previous.pods)
+        return None if previous.version == self.own.version else self.own.encode_changes(previous)
 
     def plan_write(self, now: float) -> Annotation | None:
         """Return the annotation that the caller must write, or None if the Node's is good enough."""
@@ -152,15 +166,16 @@ class PublicationState:
         if node is None or node.name not in self._cluster.model.nodes or not self.own.version:
             return None
         if node is not self._observed:
-            self._observed, self._annotation = node, Annotation(node.carrier, node.pod_addresses)
+            self._observed, self._annotation = node, Annotation(node.carrier, node.pod_addresses, node.describer)
         carrier = Carrier.ANNOTATION if self.get_router_state(now) is RouterState.WITHOUT else Carrier.MESH
-        planned = Annotation(carrier, self.own.pods if self._must_list_pods() else None)
+        describer = None if self.own.total is None else self.peer or node.describer or 0
+        planned = Annotation(carrier, self.own.pods if self._must_list_pods() else None, describer)
         return None if _covers(self._annotation, planned) else planned
 
     def _must_list_pods(self) -> bool:
         has_no_receiver = self._cluster.model.publications.has_ready_node(Carrier.ANNOTATION)
         is_undelivered = self._delivered.version != self.own.version
-        return (has_no_receiver or is_undelivered) and self._cluster.has_policies
+        return (is_undelivered or (has_no_receiver and not self._do_all_describe())) and self._cluster.has_policies
 
     # --- starting pods ---
 
@@ -176,14 +191,14 @@ class PublicationState:
         others = (entry for pods in sources if pods for other, entry in pods.items() if other != key)
         is_listed = any(address in entry.addresses + entry.outdated for entry in others for address in addresses)
         # We do not know what the mesh had before our start, or before the router's.
-        is_unknown = self._annotation == (Carrier.MESH, None) and not self._delivered.version
+        is_unknown = self._annotation[:2] == (Carrier.MESH, None) and not self._delivered.version
         is_reused = any(address in addresses for address, _ in self._released)
         return is_listed or is_unknown or is_reused or any(map(self._cluster.model.is_contested, addresses))
 
 
 def _covers(written: Annotation, planned: Annotation) -> bool:
     """Whether a write is needless. The entry of a pod that has ended can wait for the next one."""
-    if planned.pods is None or written.pods is None or planned.carrier is not written.carrier:
+    if planned.pods is None or written.pods is None or planned._replace(pods=None) != written._replace(pods=None):
         return planned == written
     ended = (entry for key, entry in written.pods.items() if key not in planned.pods)
     return planned.pods.items() <= written.pods.items() and not any(entry.addresses for entry in ended)

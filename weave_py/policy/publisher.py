@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import logging
+import math
 import time
 from collections.abc import Collection
 
@@ -11,7 +12,10 @@ from linux.nft.wire import NftError
 from mesh.base.timers import Backoff
 from weave_py.policy import problems
 from weave_py.policy.controller import Controller
+from weave_py.policy.model.descriptions import describe_pod
 from weave_py.policy.model.objects import PodKey, format_pod_addresses_annotation
+from weave_py.policy.model.pods import DirtyKeys
+from weave_py.policy.model.publications import Descriptions
 from weave_py.policy.publication import PublicationState
 from weave_py.policy.timing import TIMING
 from weave_py.shared.kube_api.client import KubeClient
@@ -27,9 +31,19 @@ _PUBLICATION_RETRY = Backoff(0.5, 10.0)
 
 
 class AddressPublisher:
-    """Publishes `Controller.pod_addresses`, and passes the other nodes' publications to the model."""
+    """Publishes `Controller.pod_addresses`, and passes the other nodes' publications to the model.
 
-    def __init__(self, client: KubeClient, controller: Controller, log: logging.Logger) -> None:
+    In a cluster of more than `sparse_above` nodes it also describes the pods.
+    """
+
+    def __init__(
+        self, client: KubeClient, controller: Controller, log: logging.Logger, sparse_above: float = math.inf
+    ) -> None:
+        self.is_mesh_sparse = False
+        self._sparse_above = sparse_above
+        # The pods of this node and their descriptions. Both are None in a small cluster, and the latter after a change.
+        self._local_pods: set[PodKey] | None = None
+        self._described: Descriptions | None = None
         self._client = client
         self._controller = controller
         self._log = log
@@ -37,10 +51,30 @@ class AddressPublisher:
         self._state = PublicationState(controller, time.monotonic())
         self._router: asyncio.StreamWriter | None = None
         self._check_due, self._checked = asyncio.Event(), asyncio.Condition()
-        controller.before_first_commit = self._await_other_nodes
+        controller.before_commit.append(self._track_local_pods)
         controller.after_commit.append(self._follow_commit)
 
-    async def _await_other_nodes(self) -> None:
+    def _track_local_pods(self, dirty: DirtyKeys) -> None:
+        if self._local_pods is not None:
+            self._local_pods.update(filter(self._is_local, dirty.pods))
+            if not self._local_pods.isdisjoint(dirty.pods):
+                self._described = None
+
+    def _is_local(self, key: PodKey) -> bool:
+        pod = self._controller.model.pods.get(key)
+        return pod is not None and pod.node == self._controller.node
+
+    def _describe_pods(self) -> Descriptions | None:
+        model, entries = self._controller.model, self._controller.pod_addresses
+        if not model.publications.is_large(self._sparse_above):
+            self._local_pods = self._described = None
+        elif self._described is None:
+            self._local_pods = set(filter(self._is_local, model.pods if self._local_pods is None else self._local_pods))
+            pods = (describe_pod(model.pods[key], entries.get(key)) for key in self._local_pods)
+            self._described = {pod.key: pod for pod in pods if pod}
+        return self._described
+
+    async def await_other_nodes(self) -> None:
         """Delay the first commit until other nodes have published their pods.
 
         The rules in the kernel may allow pods whose status has no address yet.
@@ -60,7 +94,7 @@ class AddressPublisher:
     async def _follow_commit(self) -> None:
         now = time.monotonic()
         deadline = self._state.find_deadline(now)
-        self._state.on_commit(self._controller.pod_addresses, now)
+        self._state.on_commit(self._controller.pod_addresses, now, self._describe_pods())
         self._send_changes()
         if self._state.plan_write(now) is not None or self._state.find_deadline(now) != deadline:
             self._check_due.set()
@@ -83,7 +117,11 @@ class AddressPublisher:
         self._set_router(writer)
         try:
             async for line in reader:
-                if self._controller.model.apply_publication(*json.loads(line)):
+                peer, rows = json.loads(line)
+                if peer is None:
+                    self._state.peer, self.is_mesh_sparse = rows["peer"], rows["sparse"]
+                    self._check_due.set()
+                elif self._controller.model.apply_publication(peer, rows):
                     self._controller.schedule_commit(is_churn=True)
                 else:
                     self._state.on_peer_left(time.monotonic())
@@ -93,7 +131,7 @@ class AddressPublisher:
             self._set_router(None)
 
     def _set_router(self, writer: asyncio.StreamWriter | None) -> None:
-        self._router = writer
+        self._router, self.is_mesh_sparse = writer, False
         self._controller.model.publications.forget_peers()
         self._check_due.set()
         self._send_changes()
@@ -133,7 +171,9 @@ class AddressPublisher:
         planned, own = self._state.plan_write(time.monotonic()), self._state.own
         if planned is None:
             return
-        text = format_pod_addresses_annotation(planned.pods, own.boot_id, planned.carrier, own.version)
+        text = format_pod_addresses_annotation(
+            planned.pods, own.boot_id, planned.carrier, own.version, planned.describer
+        )
         # The status subresource accepts annotations, so the right to change a whole Node is not needed.
         await self._client.patch(
             NODES, own.node, {"metadata": {"annotations": {POD_ADDRESSES: text}}}, subresource="status"

@@ -5,6 +5,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from ipaddress import ip_address, ip_network
 
+from mesh.base.config import LIMITS
 from weave_py.policy.model.ranges import Network
 from weave_py.policy.names.addresses import MAX_LIFETIME_S
 from weave_py.shared.arguments.fields import ExpectedError, Flag, FlagSet, one_of
@@ -67,6 +68,9 @@ class NpcSettings(FlagSet):
         default="closed")
     keep_established = Flag("--established", lambda text: one_of("cut", "keep")(text) == "keep",
         "cut: end connections that policy no longer allows; keep: let them finish", "action", default="cut")
+    watches_all_pods = Flag("--pod-labels", lambda text: one_of("nodes", "api-server")(text) == "api-server",
+        "above 256 nodes, the source of other nodes' pod labels: nodes, or api-server at a high cost", "source",
+        default="nodes")
     drop_unknown = Flag("--unknown", lambda text: one_of("pass", "drop")(text) == "drop",
         "pass or drop packets to addresses in --ipalloc-range that no pod or node has", "action", default="pass")
     pod_ranges = Flag("--ipalloc-range", str, "with --unknown=drop: networks of pods, comma-separated", "networks",
@@ -103,6 +107,8 @@ class NpcSettings(FlagSet):
     closes_pod_subnet = False
     closes_mesh_range = False
     enforce = True
+    # The number of nodes above which the cluster is large, as its mesh is sparse.
+    sparse_above = LIMITS.sparse_above
     # Flags and variables of Weave Net that were given and have no effect.
     ignored: tuple[str, ...] = ()
 
@@ -147,6 +153,7 @@ def parse_settings(arguments: Sequence[str], environment: Mapping[str, str]) -> 
         except ValueError as error:
             raise UsageError(f"--ipalloc-range: {error}") from error
     settings.enforce = environment.get("EXPECT_NPC") not in NPC_OFF_VALUES
+    settings.sparse_above = int(environment.get("WEAVE_TEST_SPARSE_ABOVE") or settings.sparse_above)
     if settings.standalone and (settings.drop_unknown or not settings.enforce):
         raise UsageError("--standalone excludes --unknown=drop and EXPECT_NPC=0: remove them")
     if NpcSettings.cni_results in settings.texts and not settings.standalone:

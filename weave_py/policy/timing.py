@@ -30,6 +30,11 @@ class Timing(NamedTuple):
     # By this time after a router has left or started, its node has either announced that or got the mesh's
     # publications.
     mesh_settles_after: float = 15.0
+    # A large cluster's watch of all pods ends after it has been needless for this long. It resumes after too many
+    # nodes have been silent for this long, by which time Kubernetes has marked those that have failed.
+    full_watch_delay: float = 60.0
+    # Each node delays that by a random part of this time for each node, or all would list all pods at once.
+    full_watch_spread: float = 0.05
     # A client of the control socket has this long to send its request, and to read a response.
     client_timeout: float = 300.0
     # A failing watch makes weave-npc unready after this much silence, which is checked at the interval below.

@@ -12,6 +12,7 @@ from mesh.topology.links import ListedLink
 from mesh.topology.peers import PeerEntry
 from tests.fuzz.target import Target
 from weave_py.policy.model.cluster import Model
+from weave_py.policy.model.objects import Node
 from weave_py.router.monitor import journal, paths, search, text, wire
 from weave_py.router.monitor.codec import MonitorCodec
 from weave_py.router.monitor.diagnosis import diagnose_mesh
@@ -65,7 +66,10 @@ def _merge_event_reply(data: bytes) -> None:
 
 
 def _apply_owners(data: bytes) -> None:
-    table, message = OwnerTable(Model().apply_publication), OwnerCodec().decode(PeerName(2), data)
+    model = Model()
+    model.set_watched_nodes(frozenset(), {})
+    model.put_node(Node("n1", {}, frozenset(), frozenset(), "boot", describer=_VERSION.origin))
+    table, message = OwnerTable(model.apply_publication), OwnerCodec().decode(PeerName(2), data)
     for update in message.updates if isinstance(message, Updates) else ():
         update.version.pack()
         table.apply(update)
@@ -102,7 +106,11 @@ _BINDINGS = [
     BindingCodec().encode(RepairRequest([_VERSION])),
     BindingCodec().encode(Updates([Update(_VERSION, 0, {bytes(4): b"\2" * 6, bytes(16): bytes(6)})])),
 ]
-_OWNERS = [OwnerCodec().encode(Updates([Update(_VERSION, 0, {"": "n1 boot 1", "a/b": "uid 10.32.0.1,fd00::1 "})]))]
+_DESCRIBED = {"": "n1 boot 1 1", "#1": '[{"a":"b"},[["p",6,1]],[1],[[6,1,1,"::1"]],[1],0,0]', "a/b": "u - ::1 1 2"}
+_OWNERS = [
+    OwnerCodec().encode(Updates([Update(_VERSION, 0, rows)]))
+    for rows in ({"": "n1 boot 1", "a/b": "uid 10.32.0.1,fd00::1 "}, _DESCRIBED)
+]
 
 TARGETS = {
     "view": Target(_apply_monitor_update, seeds=_VIEWS),

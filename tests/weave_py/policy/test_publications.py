@@ -14,7 +14,7 @@ from tests.weave_py.policy.test_model import ADDRESS, a_pod, owner, publish
 from weave_py.policy.model.cluster import Model
 from weave_py.policy.model.objects import Carrier, Node, PodAddresses, format_pod_addresses_annotation
 from weave_py.policy.model.publications import Publication
-from weave_py.policy.publication import PublicationState
+from weave_py.policy.publication import Annotation, PublicationState
 from weave_py.policy.publisher import AddressPublisher
 from weave_py.policy.timing import TIMING
 
@@ -37,7 +37,7 @@ class Receiver:
         publish(self.model, IN_MESH)
 
     def receive(self, version, pods, previous=None, boot="now", peer=PEER):
-        rows = Publication("n1", boot, version, pods).encode_changes(previous or {})
+        rows = Publication("n1", boot, version, pods).encode_changes(Publication(pods=previous or {}))
         message = OwnerCodec().encode(Updates([Update(Version(peer, 7, 2), int(bool(previous)), rows)]))
         self.table.apply(*OwnerCodec().decode(peer, message).updates)
         return message
@@ -132,14 +132,14 @@ def test_carrier_follows_the_router_after_a_delay():
     commit(state, {}, 1.0)
     absent = TIMING.router_absent_after
     assert (state.plan_write(absent - 1), state.find_deadline(1.0)) == (None, absent)
-    assert state.plan_write(absent) == (Carrier.ANNOTATION, None)
+    assert state.plan_write(absent) == Annotation(Carrier.ANNOTATION, None)
     state.on_written(state.plan_write(absent))
     state.on_router_connected(100.0)
-    assert state.plan_write(100.0) == (Carrier.MESH, None)
+    assert state.plan_write(100.0) == Annotation(Carrier.MESH, None)
     state.on_written(state.plan_write(100.0))
     state.on_router_lost(200.0)
     assert state.plan_write(200.0 + absent - 1) is None
-    assert state.plan_write(200.0 + absent) == (Carrier.ANNOTATION, None)
+    assert state.plan_write(200.0 + absent) == Annotation(Carrier.ANNOTATION, None)
 
 
 def test_node_on_another_plugins_network_awaits_no_router():
@@ -147,7 +147,7 @@ def test_node_on_another_plugins_network_awaits_no_router():
     cluster.expects_router = False
     state = PublicationState(cluster, 0.0)
     commit(state, {}, 0.0)
-    assert state.plan_write(0.0) == (Carrier.ANNOTATION, None)
+    assert state.plan_write(0.0) == Annotation(Carrier.ANNOTATION, None)
 
 
 def test_router_gets_each_change_once_and_everything_after_a_reconnection():
@@ -173,7 +173,7 @@ def test_node_lists_its_pods_only_while_another_may_miss_them(cause, has_policie
         state.on_peer_left(SETTLED)
     commit(state, give_to("b"), SETTLED + 1)
     is_needed = has_policies and cause != "none"
-    assert state.plan_write(SETTLED + 1) == ((Carrier.MESH, give_to("b")) if is_needed else None)
+    assert state.plan_write(SETTLED + 1) == (Annotation(Carrier.MESH, give_to("b")) if is_needed else None)
 
 
 def test_list_of_pods_is_withdrawn_when_the_mesh_has_settled():
@@ -184,7 +184,7 @@ def test_list_of_pods_is_withdrawn_when_the_mesh_has_settled():
     assert state.plan_write(SETTLED) is None
     settled = state.find_deadline(SETTLED)
     state.take_changes(settled)
-    assert (settled, state.plan_write(settled)) == (2 * SETTLED, (Carrier.MESH, None))
+    assert (settled, state.plan_write(settled)) == (2 * SETTLED, Annotation(Carrier.MESH, None))
 
 
 @pytest.mark.parametrize(
@@ -219,10 +219,22 @@ async def test_waiting_pod_starts_once_the_annotation_lists_it():
 
 @pytest.mark.parametrize("has_table", [False, True])
 async def test_first_commit_awaits_other_nodes_only_to_protect_a_previous_table(has_table):
-    AddressPublisher(AsyncMock(), controller := make_cluster(), Mock())
+    publisher = AddressPublisher(AsyncMock(), controller := make_cluster(), Mock())
     publish(controller.model, IN_MESH, "n2")
     controller.table.exists.return_value = has_table
-    waiting = asyncio.create_task(controller.before_first_commit())
+    waiting = asyncio.create_task(publisher.await_other_nodes())
     await asyncio.sleep(0)
     assert waiting.done() != has_table
     waiting.cancel()
+
+
+@pytest.mark.parametrize("other", [WITHOUT_ROUTER, '{"boot":"now","mesh":false,"describer":2}'])
+def test_absent_router_causes_no_write_once_all_nodes_describe_their_pods(other):
+    state = connect_router(cluster := make_cluster())
+    state.peer = 1
+    publish(cluster.model, '{"boot":"now","mesh":true,"describer":1}')
+    publish(cluster.model, other, "n2")
+    state.on_commit(give_to("b"), SETTLED, {})
+    state.on_peer_left(SETTLED)
+    state.take_changes(SETTLED)
+    assert state.plan_write(SETTLED) == (Carrier.MESH, give_to("b") if other == WITHOUT_ROUTER else None, 1)

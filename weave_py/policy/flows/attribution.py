@@ -124,9 +124,11 @@ class FlowAttribution:
 
     def must_wait(self, sighting: Sighting, now: float, lag: float = 0.0) -> bool:
         """Whether an unknown address may yet turn out to be a pod's: one that is starting, or that the watch missed."""
-        if not (self.owners.starting or lag) or now - sighting.at > TIMING.status_delay + min(lag, _MAX_LAG_WAIT_S):
-            return False
         model = self._policies.model
+        # A node describes a pod only once it has an address.
+        may_be_starting = self.owners.starting or model.watched_nodes is not None
+        if not (may_be_starting or lag) or now - sighting.at > TIMING.status_delay + min(lag, _MAX_LAG_WAIT_S):
+            return False
         return any(
             not (self.owners.find_pod(end, sighting.at) or self._find_node(end) or model.find_alias(end))
             for end in (sighting.source, sighting.destination)

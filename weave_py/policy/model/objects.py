@@ -25,7 +25,7 @@ PodKey = tuple[str, str]
 # The API server gives each namespace this label, with its name.
 NAMESPACE_LABEL = "kubernetes.io/metadata.name"
 # This separates name and UID in the key of a lingering pod (`weave_py.policy.model.pods`). No name contains it.
-_LINGERING_MARK = "~"
+LINGERING_MARK = "~"
 # The replicas of a workload have equal labels and ports, and share one copy.
 _SHARED_VALUES = 512
 _FINISHED_PHASES = ("Succeeded", "Failed")
@@ -82,6 +82,8 @@ class Pod:
     lacks_sandbox: bool = False
     # All TCP ports that its containers declare, with or without a name.
     tcp_ports: tuple[int, ...] = ()
+    # Whether it comes from its node (`weave_py.policy.model.descriptions`), and not from the API server.
+    is_described: bool = False
 
     @property
     def namespace(self) -> str:
@@ -95,7 +97,7 @@ class Pod:
     @property
     def is_lingering(self) -> bool:
         """Whether its Pod is deleted, replaced or finished, while its sandbox still exists."""
-        return _LINGERING_MARK in self.key[1]
+        return LINGERING_MARK in self.key[1]
 
     @property
     def probed_ports(self) -> set[int]:
@@ -152,17 +154,19 @@ class Node:
     carrier: Carrier = Carrier.NONE
     pods_version: int = 0
     is_ready: bool = True
+    # The peer of the mesh that describes its pods; 0 before it has a router, and None if it does not describe them.
+    describer: int | None = None
 
 
 def make_lingering_key(key: PodKey, uid: str) -> PodKey:
     """Return the key that a pod has while it lingers, which leaves its name to a successor."""
     namespace, name = strip_lingering_key(key)
-    return namespace, f"{name}{_LINGERING_MARK}{uid}"
+    return namespace, f"{name}{LINGERING_MARK}{uid}"
 
 
 def strip_lingering_key(key: PodKey) -> PodKey:
     """Return the namespace and the name in any pod's key."""
-    return key[0], key[1].partition(_LINGERING_MARK)[0]
+    return key[0], key[1].partition(LINGERING_MARK)[0]
 
 
 def parse_node(document: Document) -> Node:
@@ -171,14 +175,15 @@ def parse_node(document: Document) -> Node:
     texts = str(annotations.get(BRIDGE_ADDRESSES) or "").replace(",", " ").split()
     on_bridge = frozenset(filter(None, map(pack_address, texts)))
     boot_id = ((document.get("status") or {}).get("nodeInfo") or {}).get("bootID") or ""
-    carrier, version, published = _parse_pod_addresses_annotation(annotations.get(POD_ADDRESSES) or "", boot_id)
+    text = annotations.get(POD_ADDRESSES) or ""
+    carrier, describer, version, published = _parse_pod_addresses_annotation(text, boot_id)
     addresses = parse_node_addresses(document)
     external = parse_node_addresses(document, "ExternalIP") - parse_node_addresses(document, "InternalIP")
     cidrs = tuple(_parse_pod_cidrs(document.get("spec") or {}))
     conditions = (document.get("status") or {}).get("conditions") or ()
     is_ready = all(one.get("status") == "True" for one in conditions if one.get("type") == "Ready")
     fields = metadata["name"], parse_labels(document), addresses, on_bridge, boot_id, published, external, cidrs
-    return Node(*fields, carrier=carrier, pods_version=version, is_ready=is_ready)
+    return Node(*fields, carrier=carrier, pods_version=version, is_ready=is_ready, describer=describer)
 
 
 def _parse_pod_cidrs(spec: Document) -> Iterator[Network]:
@@ -190,10 +195,16 @@ def _parse_pod_cidrs(spec: Document) -> Iterator[Network]:
 
 
 def format_pod_addresses_annotation(
-    pods: Mapping[PodKey, PodAddresses] | None, boot_id: str, carrier: Carrier = Carrier.ANNOTATION, version: int = 0
+    pods: Mapping[PodKey, PodAddresses] | None,
+    boot_id: str,
+    carrier: Carrier = Carrier.ANNOTATION,
+    version: int = 0,
+    describer: int | None = None,
 ) -> str:
     """Encode a Node's annotation. Source: docs/protocol/extensions.md, "Owners"."""
     document: dict[str, object] = {"boot": boot_id, "mesh": carrier is Carrier.MESH}
+    if describer is not None:
+        document["describer"] = describer
     if pods is not None:
         rows = {"/".join(key): [pod.uid, *format_addresses(pod.addresses)] for key, pod in pods.items()}
         outdated = {"/".join(key): format_addresses(pod.outdated) for key, pod in pods.items() if pod.outdated}
@@ -210,8 +221,10 @@ def parse_addresses(texts: Iterable[object]) -> tuple[bytes, ...]:
     return tuple(dict.fromkeys(ip_address(str(text)).packed for text in texts))
 
 
-def _parse_pod_addresses_annotation(text: str, boot_id: str) -> tuple[Carrier, int, dict[PodKey, PodAddresses] | None]:
-    """Return the carrier, the version and the pods. A malformed annotation, or one of an earlier boot, is ignored."""
+def _parse_pod_addresses_annotation(
+    text: str, boot_id: str
+) -> tuple[Carrier, int | None, int, dict[PodKey, PodAddresses] | None]:
+    """Return carrier, describer, version and pods. A malformed annotation, or one of an earlier boot, is ignored."""
     with contextlib.suppress(ValueError, TypeError, KeyError, AttributeError, RecursionError, OverflowError):
         document, pods = json.loads(text), {}
         for pod, (uid, *texts) in document.get("pods", {}).items():
@@ -220,8 +233,9 @@ def _parse_pod_addresses_annotation(text: str, boot_id: str) -> tuple[Carrier, i
             pods[intern(namespace), name] = PodAddresses(str(uid), parse_addresses(texts), outdated)
         carrier = Carrier.MESH if document.get("mesh") else Carrier.ANNOTATION
         if document["boot"] == boot_id:
-            return carrier, int(document.get("version", 0)), pods if "pods" in document else None
-    return Carrier.NONE, 0, None
+            describer = int(document["describer"]) if "describer" in document else None
+            return carrier, describer, int(document.get("version", 0)), pods if "pods" in document else None
+    return Carrier.NONE, None, 0, None
 
 
 def parse_pod(document: Document) -> Pod:

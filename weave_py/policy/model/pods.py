@@ -11,15 +11,25 @@ It does so under a key that includes its UID, since a StatefulSet gives its name
 
 A node that is down, or whose weave-npc is, never withdraws what it has published. Another node's pod therefore lingers
 for a limited time. Its addresses are then *unidentified*: they have no permissions, but keep their connections.
+
+In a large cluster only the pods of `watched_nodes` come from the API server, and the others from their nodes'
+descriptions. A description replaces no pod of another node: while its name is taken, its key includes its node.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
-from weave_py.policy.model.objects import Pod, PodAddresses, PodKey, make_lingering_key, strip_lingering_key
+from weave_py.policy.model.objects import (
+    LINGERING_MARK,
+    Pod,
+    PodAddresses,
+    PodKey,
+    make_lingering_key,
+    strip_lingering_key,
+)
 from weave_py.policy.model.policy import NamedPort, PolicyKey
-from weave_py.policy.model.publications import Publications
+from weave_py.policy.model.publications import Descriptions, Publications
 from weave_py.policy.model.selector import Label
 
 T = TypeVar("T")
@@ -63,11 +73,24 @@ class PodModel:
         self._lingering_since: dict[PodKey, float | None] = {}
         self._nodes_at: dict[bytes, set[str]] = {}
         self._dirty = DirtyKeys()
+        # The nodes whose pods come from the API server; None for all.
+        self.watched_nodes: frozenset[str] | None = None
+        # The descriptions that have been applied, by node.
+        self._described: dict[str, Descriptions] = {}
+        # The described pods that wait for their names.
+        self._displaced: set[PodKey] = set()
 
     # --- pods ---
 
     def put_pod(self, new: Pod) -> None:
+        """Take a pod from the API server."""
+        if not self._is_watched(new.node):
+            return
         previous = self.pods.get(new.key)
+        if previous is not None and previous.is_described:
+            self._remove_pod(previous)
+            self._add_described(previous, is_displaced=True)
+            previous = None
         if previous is not None and new == replace(previous, probes=new.probes, lacks_sandbox=new.lacks_sandbox):
             # No rule depends on these fields, which change with the containers' status.
             self.pods[new.key] = new
@@ -115,11 +138,15 @@ class PodModel:
         The limits are in seconds. A node confirms that a sandbox has outlived its Pod by publishing the lingering key.
         """
         deadlines = []
+        for key in list(self._displaced):
+            if strip_lingering_key(key) not in self.pods:
+                self._move_pod(self.pods[key], replace(self.pods[key], key=strip_lingering_key(key)))
         for key in [key for key in self._lingering_since if key not in self._admitted]:
             pod, since = self.pods[key], self._lingering_since[key]
             if since is None:
                 since = self._lingering_since[key] = now
-            deadline = since + (limit if key in self._published.get(pod.node, ()) else unconfirmed_limit)
+            is_confirmed = pod.is_described or key in self._published.get(pod.node, ())
+            deadline = since + (limit if is_confirmed else unconfirmed_limit)
             if deadline <= now or any(address in self._nodes_at for address in self._claimed_addresses(pod)):
                 self._dirty.expired.update(self._claimed_addresses(pod))
                 self._remove_pod(pod)
@@ -140,14 +167,15 @@ class PodModel:
         self._admitted.pop(pod.key, None)
         self._withdrawn.pop(pod.key, None)
         self._lingering_since.pop(pod.key, None)
+        self._displaced.discard(pod.key)
         self._unindex_pod(pod)
         self._dirty.pods.add(pod.key)
         self._update_claims(pod.key, before, ())
 
     def find_pod(self, key: PodKey, uid: str) -> Pod | None:
-        """The pod with this name and UID. `uid` may be empty, since some container runtimes do not provide it."""
+        """The API server's pod with this name and UID. `uid` may be empty, since some runtimes do not provide it."""
         pod = self.pods.get(key)
-        return pod if pod is not None and uid in ("", pod.uid) else None
+        return pod if pod is not None and uid in ("", pod.uid) and not pod.is_described else None
 
     def _index_pod(self, pod: Pod) -> None:
         self.pods_in.setdefault(pod.namespace, set()).add(pod.key)
@@ -162,6 +190,53 @@ class PodModel:
             remove_from_index(self.pods_with, pair, pod.key)
         for named, _ in pod.ports:
             remove_from_index(self.pods_declaring, named, pod.key)
+
+    # --- described pods ---
+
+    def _is_watched(self, node: str) -> bool:
+        return self.watched_nodes is None or node in self.watched_nodes
+
+    def set_watched_nodes(self, nodes: frozenset[str] | None, listed: Descriptions) -> None:
+        """Change the source of the nodes' pods at once. `listed` has the Pods of the watches that begin to count."""
+        earlier, self.watched_nodes = self.watched_nodes, nodes
+        for pod in [pod for pod in self.pods.values() if pod.is_described == self._is_watched(pod.node)]:
+            self._remove_pod(pod)
+            successor, key = listed.get(pod.key), make_lingering_key(pod.key, pod.uid)
+            is_listed = successor is not None and successor.uid == pod.uid and successor.runs_on(pod.node)
+            # Its Pod is gone, or newer than the list.
+            if pod.is_described and not is_listed and key not in self.pods:
+                self._store_pod(lingering := replace(pod, key=key, is_described=False))
+                self._lingering_since[key] = None
+                self._remove_if_ended(lingering)
+        for pod in listed.values():
+            self.put_pod(pod)
+        self._described = {node: pods for node, pods in self._described.items() if not self._is_watched(node)}
+        for node in self.publications.list_nodes() if earlier is None else earlier:
+            self._update_described(node)
+
+    def _update_described(self, node: str) -> None:
+        if self._is_watched(node):
+            return
+        before, after = self._described.pop(node, {}), self.publications.get_descriptions(node)
+        if after:
+            self._described[node] = after
+        for key in [key for key, pod in before.items() if after.get(key) is not pod]:
+            for held in filter(None, map(self.pods.get, (key, _qualify_key(key, node)))):
+                if held.is_described and held.node == node:
+                    self._remove_pod(held)
+        for pod in [pod for key, pod in after.items() if before.get(key) is not pod]:
+            self._add_described(pod, is_displaced=pod.key in self.pods)
+
+    def _add_described(self, pod: Pod, *, is_displaced: bool) -> None:
+        if not (is_displaced or pod.is_lingering):
+            self._store_pod(pod)
+            return
+        key = _qualify_key(pod.key, pod.node)
+        self._store_pod(replace(pod, key=key))
+        if pod.is_lingering:
+            self._lingering_since[key] = None
+        else:
+            self._displaced.add(key)
 
     # --- addresses ---
 
@@ -194,6 +269,8 @@ class PodModel:
 
     def _find_published(self, pod: Pod) -> tuple[bytes, ...] | None:
         """The addresses that the pod's own node has published for it. Other nodes' claims are ignored."""
+        if pod.is_described:
+            return None if pod.lacks_sandbox else pod.addresses
         entry = self._find_entry(pod)
         return entry.addresses if entry is not None and entry.accounts_for(pod.addresses) else None
 
@@ -236,6 +313,7 @@ class PodModel:
         for key, addresses in before.items():
             self._update_claims(key, addresses, self._claimed_addresses(self.pods[key]))
             self._remove_if_ended(self.pods[key])
+        self._update_described(node)
 
     def is_unidentified(self, address: bytes) -> bool:
         """Whether an address is published without a known owner, as after a pod's expiry or a restart."""
@@ -284,6 +362,11 @@ class PodModel:
         owned = tuple(address for address in claimed if self._claims[address][0] == key)
         # Several indexes keep the result for each pod of the cluster.
         return claimed if owned == claimed else owned
+
+
+def _qualify_key(key: PodKey, node: str) -> PodKey:
+    """Return a lingering key that only this row of this node has."""
+    return key[0], f"{key[1]}{LINGERING_MARK}@{node}"
 
 
 def _list_keys(key: PodKey, uid: str) -> Iterator[PodKey]:

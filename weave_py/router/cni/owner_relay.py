@@ -1,17 +1,20 @@
 """Connects this node's weave-npc to the channel `owners`. `weave_py.policy.publication` describes its use.
 
 The router opens the connection, since weave-npc may not use the router's socket. Each side then sends lines of JSON:
-weave-npc its full state and then its changes, the router `[PEER, CHANGES]`. The node's state stays in the mesh while
-weave-npc is away.
+weave-npc its full state and then its changes, the router `[PEER, CHANGES]`, and about itself
+`[null, {"peer": PEER, "sparse": BOOLEAN}]`. The node's state stays in the mesh while weave-npc is away, but no longer
+claims that its descriptions of pods are current.
 """
 
 import asyncio
 import contextlib
 import json
+from collections.abc import Mapping
 
 from mesh.base.names import PeerName
 from mesh.gossip.replication import Replica
 from mesh.overlay.owners import CHANNEL, OwnerCodec, OwnerTable, Rows, parse_rows
+from mesh.topology.density import Density
 from weave_py.shared.runtime import npc_client
 from weave_py.shared.runtime.component import Component, OpenChannel
 
@@ -25,8 +28,10 @@ class OwnerRelay(Component):
     name = "owners"
     _replica: Replica[Rows]
 
-    def __init__(self, ourself: PeerName, path: str = "") -> None:
+    def __init__(self, ourself: PeerName, density: Density, path: str = "") -> None:
         self._ourself = ourself
+        self._density = density
+        density.observers.append(self._send_own_state)
         self._path = path or npc_client.find_socket()
         self._table = OwnerTable(self._forward_changes)
         self._writer: asyncio.StreamWriter | None = None
@@ -44,6 +49,7 @@ class OwnerRelay(Component):
                 finally:
                     self._writer = None
                     writer.transport.abort()
+                    self._mark_outdated()
             await asyncio.sleep(_RETRY_S)
 
     async def _relay_rows(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -51,17 +57,26 @@ class OwnerRelay(Component):
         if await reader.readline() != npc_client.RELAY_GREETING:
             return
         self._writer, is_full = writer, True
+        self._send_own_state()
         for host in set(self._table.hosts) - {self._ourself}:
             self._forward_changes(host, self._table.full_state(host))
         async for line in reader:
             self._publish_rows(parse_rows(json.loads(line)), is_full=is_full)
             is_full = False
 
+    def _mark_outdated(self) -> None:
+        """Remove the fourth field of the header, which only a large cluster has: the number of descriptions."""
+        header = self._table.full_state(self._ourself).get("", "")
+        self._publish_rows({"": " ".join(header.split(" ")[:3])}, is_full=False)
+
     def _publish_rows(self, rows: Rows, *, is_full: bool) -> None:
         if changes := self._table.store(self._ourself, rows, is_full=is_full):
             self._replica.publish(changes)
 
-    def _forward_changes(self, host: PeerName, changes: Rows) -> None:
+    def _send_own_state(self) -> None:
+        self._forward_changes(None, {"peer": self._ourself, "sparse": self._density.is_sparse})
+
+    def _forward_changes(self, host: PeerName | None, changes: Mapping[str, object]) -> None:
         if self._writer is not None and not self._writer.is_closing():
             self._writer.write(json.dumps((host, changes)).encode() + b"\n")
             if self._writer.transport.get_write_buffer_size() > _MAX_BACKLOG_BYTES:

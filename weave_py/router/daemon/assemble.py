@@ -90,7 +90,7 @@ def assemble(
         containers,
         core.bindings,
         released_addresses,
-        parts.owner_relay(router.ourself) if parts.owner_relay else None,
+        parts.owner_relay(router.ourself, router.density) if parts.owner_relay else None,
         core.anti_entropy,
         core.passwords,
         BridgeWatch(
