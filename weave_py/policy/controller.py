@@ -327,6 +327,8 @@ class Controller:
                 self.review.follow_commit(dirty, change, self.admission.preparing)
             if self.planner.link_local.unicast and (full or self.planner.link_local != link_local):
                 self.review.schedule((flows.ANY_LINK_LOCAL,))
+            if self.model.is_joined and self.planner.hosts and (full or self.planner.hosts.has_changed):
+                self.review.schedule((flows.ANY_ADDRESS,))
             self._failed_commits = 0
             for callback in self.after_commit:
                 await callback()

@@ -99,6 +99,8 @@ class ConnectionReview:
         self._ended: dict[flows.FlowConnection, tuple[str, str]] = {}
         # The control connections of the ended connections that a helper had admitted.
         self._masters: dict[flows.FlowConnection, tuple[flows.Flow, ...]] = {}
+        # The flows by which the ended connections are judged (`_get_judged_flow`).
+        self._judged: dict[flows.FlowConnection, flows.Flow] = {}
         # The ended connections that only the server's node denies, and the sources with which all of them arrive there.
         self._remote: set[flows.FlowConnection] = set()
         self._sources: dict[flows.FlowConnection, bytes] = {}
@@ -195,14 +197,16 @@ class ConnectionReview:
         earlier = await self._expire_ended(earlier)
         connections = earlier | {one.connection for one in tracked}
         masters = self._masters | {one.connection: one.masters for one in tracked if one.masters}
-        candidates = {one.flow for one in connections}.union(*masters.values())
+        judged = {one: self._judged.get(one, one.flow) for one in earlier}
+        judged |= {one.connection: self._get_judged_flow(one) for one in tracked}
+        candidates = set(judged.values()).union(*masters.values())
         denied = await self._select_denied(candidates, node_addresses, bridge_addresses, {})
         # An address that has expired or was evicted still has its names for the connections that it had.
         if self.recall_names and (names := await self.recall_names({flow.destination for flow in denied})):
             denied = await self._select_denied(denied, node_addresses, bridge_addresses, names)
         sources = {one: source for one, source in self._sources.items() if one in earlier}
         sources |= {one.connection: one.entry.reply.destination for one in tracked if not one.masters}
-        connections = {one for one in connections if one.flow in denied and denied.issuperset(masters.get(one, ()))}
+        connections = {one for one in connections if judged[one] in denied and denied.issuperset(masters.get(one, ()))}
         connections -= await self._select_unidentified(connections - earlier)
         hidden = await self._select_denied_hidden(self._list_hidden(tracked) | (self._hidden & earlier))
         connections |= hidden
@@ -225,7 +229,7 @@ class ConnectionReview:
         is_written = ended == in_kernel == self._ended.keys() and remote & ended == self._remote
         # If a write fails, the next review must know the connections whose entries are gone.
         self._ended = {one: self._ended.get(one) or self._identify_owners(one.flow) for one in ended}
-        self._hidden = hidden & ended
+        self._hidden, self._judged = hidden & ended, {one: judged[one] for one in ended}
         self._masters = {one: masters[one] for one in ended & masters.keys()}
         self._sources = {one: sources[one] for one in (ended & sources.keys()) - unwanted}
         self._active_at = {
@@ -261,13 +265,20 @@ class ConnectionReview:
         entries, suspects = flows.stream_tracked_flows(addresses), list[flows.TrackedFlow]()
         while batch := await asyncio.to_thread(lambda: list(itertools.islice(entries, _BATCH_SIZE))):
             batch = [orient_flow(self._rules.model, one) for one in batch]
-            denied = await self._select_denied({one.flow for one in batch}, node_addresses, bridge_addresses, {})
+            judged = list(map(self._get_judged_flow, batch))
+            denied = await self._select_denied(set(judged), node_addresses, bridge_addresses, {})
             remote = await self._select_denied_by_server({one.connection: one.entry.reply.destination for one in batch})
             remote |= await self._select_denied_hidden(self._list_hidden(batch))
             suspects += (
-                one for one in batch if one.flow in denied or one.connection in remote or one.connection in ended
+                one
+                for one, flow in zip(batch, judged, strict=True)
+                if flow in denied or one.connection in remote or one.connection in ended
             )
         return suspects
+
+    def _get_judged_flow(self, tracked: flows.TrackedFlow) -> flows.Flow:
+        """A joined host judges a published port as its own, and a node as the pod's."""
+        return tracked.dialled if self._rules.model.is_joined else tracked.flow
 
     async def _expire_ended(self, ended: set[flows.FlowConnection]) -> set[flows.FlowConnection]:
         """Return the ended connections that may still exist."""
@@ -409,10 +420,23 @@ class ConnectionReview:
         # A group never replies, so the rules judge each of its datagrams.
         if flow.source in node_addresses or model.is_group(flow.destination):
             return True
+        if model.is_joined:
+            return self._rules.options.audits or self._is_allowed_in_mesh(flow, node_addresses)
         ends = (flow.source, flow.destination)
         via_gateway = any(model.is_external_address(end) and end not in node_addresses for end in ends)
         verdict = self._judge_flow(flow, names, via_gateway=via_gateway).restrict_to(self._rules.node)
         return not verdict.egress.denied_by_tier if flow.destination in node_addresses else verdict.allowed
+
+    def _is_allowed_in_mesh(self, flow: flows.Flow, node_addresses: Collection[bytes]) -> bool:
+        """Whether a joined host allows a connection. Conntrack lacks the interface, so the source must show that."""
+        model, node = self._rules.model, self._rules.node
+        source, destination = model.owner(flow.source), model.owner(flow.destination)
+        if not (source or model.node_of(flow.source) or model.in_pod_networks(flow.source)):
+            return True
+        host = None if destination else model.find_host(node)
+        ends = Ends(source, destination, host=host, is_routed=flow.destination not in node_addresses)
+        connection = PolicyConnection(flow.source, flow.destination, flow.protocol, flow.port)
+        return judge(model, connection, ends=ends).restrict_to(node).allowed
 
     def _judge_flow(self, flow: flows.Flow, names: tuple[str, ...], *, via_gateway: bool = False) -> Verdict:
         model, options = self._rules.model, self._rules.options
@@ -434,6 +458,9 @@ def orient_flow(model: Model, tracked: flows.TrackedFlow) -> flows.TrackedFlow:
 
 
 def _is_server_port(model: Model, address: bytes, port: int) -> bool:
+    if model.is_joined:
+        # Nothing declares a port there.
+        return port not in _EPHEMERAL_PORTS
     pod = model.owner(address)
     return port < _FIRST_CLIENT_PORT or (pod is not None and port in (*pod.tcp_ports, *pod.probed_ports))
 

@@ -82,14 +82,14 @@ def out_interface_prefix(prefix: str) -> Expression:
     return load_meta(META_OIFNAME) + compare_register(prefix.encode())
 
 
-def in_interface_in(name: str) -> Expression:
+def in_interface_in(name: str, *, negate: bool = False) -> Expression:
     """Packets that arrived on an interface whose name is in a set."""
-    return load_meta(META_IIFNAME) + match_set(name, negate=False)
+    return load_meta(META_IIFNAME) + match_set(name, negate=negate)
 
 
-def out_interface_in(name: str) -> Expression:
+def out_interface_in(name: str, *, negate: bool = False) -> Expression:
     """Packets that leave by an interface whose name is in a set."""
-    return load_meta(META_OIFNAME) + match_set(name, negate=False)
+    return load_meta(META_OIFNAME) + match_set(name, negate=negate)
 
 
 def out_interface_and_destination_in(name: str, *, negate: bool = False) -> Expression:

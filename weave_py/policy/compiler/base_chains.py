@@ -68,6 +68,8 @@ class Options:
     # In these networks, packets to an address that belongs to no pod or node are dropped.
     closed: tuple[Network, ...] = ()
     counts_flows: bool = True
+    # If set, denied packets are counted and logged, but pass.
+    audits: bool = False
 
 
 def make_maps() -> Iterator[plan.VerdictMap]:
@@ -116,15 +118,20 @@ def make_policy_chain(
     *,
     has_receivers: bool = False,
     has_remote_pods: bool = False,
+    is_joined: bool = False,
 ) -> plan.Chain:
     """Create a direction's base chain. The egress chain runs first; what it accepts still traverses ingress.
 
     `tiers` are those that have a chain for this direction. With `has_receivers`, it judges group traffic (`groups`).
-    With `has_remote_pods`, it takes no SYN of theirs for a reply (`remote_ingress`).
+    With `has_remote_pods`, it takes no SYN of theirs for a reply (`remote_ingress`). With `is_joined`, it judges
+    only what comes from the mesh, and leaves published ports to `hosts`.
     """
     rules = tuple(_make_base_rules(direction, options, tiers, has_receivers))
     if has_remote_pods:
         rules = (*ACCEPT_RUNNING, plan.Rule((plan.Established(),), (plan.Jump(ESTABLISHED),)), *rules[1:])
+    if is_joined:
+        unjudged: tuple[plan.Match, ...] = plan.InInterface(options.bridge, negate=True), plan.Redirected()
+        rules = (rules[0], *(plan.Rule((match,), (plan.Accept(),)) for match in unjudged), *rules[1:])
     return plan.Chain(_CHAINS[direction], rules, make_base(direction, options))
 
 

@@ -80,9 +80,9 @@ def name_new_flow_chain(verdict: str) -> str:
     return f"{verdict}-new"
 
 
-def add_flow_counters(transaction: Transaction, bridge: str, *, enabled: bool) -> None:
+def add_flow_counters(transaction: Transaction, bridge: str, *, enabled: bool, audits: bool = False) -> None:
     """Complete the chains `allowed` and `denied` of a new table. Unless `enabled`, they count nothing."""
-    for verdict, statement in ((ALLOWED, nf.accept()), (DENIED, nf.drop())):
+    for verdict, statement in ((ALLOWED, nf.accept()), (DENIED, nf.accept() if audits else nf.drop())):
         if enabled:
             _add_counting_rules(transaction, verdict, statement)
         transaction.add_rule(verdict, statement)

@@ -205,6 +205,7 @@ class HostRules:
             yield _when(plan.ToNetwork(group), plan.OutInterface(self._options.bridge), then=_ACCEPT)
         yield from self._accept_control_packets()
         yield from _make_denial(own_class, plan.OutInterface(self._options.bridge))
+        yield Rule((plan.NotFromTunnel(),), (_ACCEPT,), "from a container that is not known yet")
         for policy in self._list_own_policies():
             to_blocks = PolicyRule(policy.routed, (), ())
             for matches in combine_conditions(to_blocks, Direction.EGRESS, self._name_set) if policy.routed else ():

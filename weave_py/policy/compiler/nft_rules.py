@@ -15,6 +15,7 @@ from weave_py.policy.compiler import control_ports, flow_counters, plan
 from weave_py.policy.compiler.plan import Change, Plan, RangeSet, Rule
 from weave_py.policy.model.traffic import ALL_PORTS, PortRange
 from weave_py.policy.model.verdict import ICMP6
+from weave_py.router.bridge.firewall.routing_rules import TUNNEL_MARK
 
 _COMMENT = "network policy of weave; rewritten by weave-npc"
 _KEYS: dict[str, Key] = {
@@ -63,7 +64,7 @@ def full_table(
     transaction.add_chain(flow_counters.ALLOWED)
     transaction.add_chain(flow_counters.DENIED)
     control_ports.add_control_sets(transaction, flow_counters.ALLOWED, carried or {})
-    flow_counters.add_flow_counters(transaction, desired.bridge, enabled=desired.counts_flows)
+    flow_counters.add_flow_counters(transaction, desired.bridge, enabled=desired.counts_flows, audits=desired.audits)
     for name in desired.counters:
         transaction.add_counter(name, *initial.get(name, (0, 0)))
     for planned_set in desired.sets.values():
@@ -228,8 +229,10 @@ def _translate_plain_match(match: plan.Match) -> nf.Expression:
             return nf.icmp(version, number)
         case plan.NotRouted():
             return nf.has_no_input()
-        case plan.InInterface(name):
-            return nf.in_interface(name)
+        case plan.InInterface(name, negate):
+            return nf.in_interface(name, negate=negate)
+        case plan.NotFromTunnel():
+            return nf.mark(0, TUNNEL_MARK)
         case plan.OutInterface(name):
             return nf.out_interface(name)
         case plan.ToNetwork(network, negate):

@@ -102,9 +102,15 @@ class NotRouted:
 
 @dataclass(frozen=True, slots=True)
 class InInterface:
-    """The packet has arrived on this interface."""
+    """The packet has arrived on this interface or, with `negate`, on another."""
 
     name: str
+    negate: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class NotFromTunnel:
+    """A container of this host has sent the packet to be routed. This holds only for what leaves the bridge."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,7 +236,7 @@ class LaterSegment:
 
 
 _ConntrackMatch = Established | TrackedFromSet | DialledInSet | SimultaneousOpen | Redirected
-_OriginMatch = FromOwnNode | ToOwnNode | HasSocket | NotRouted
+_OriginMatch = FromOwnNode | ToOwnNode | HasSocket | NotRouted | NotFromTunnel
 _GroupMatch = HasPriority | New | Untracked | TrackedToNetwork
 _HeaderMatch = IcmpType | Icmp6Types | ToNetwork | FromNetwork | InSet | PortsIn | IpProtocol | LaterSegment
 Match = _ConntrackMatch | _OriginMatch | InInterface | OutInterface | _HeaderMatch | _GroupMatch
@@ -417,6 +423,8 @@ class FramePlan:
     closed: tuple[Network, ...] = ()  # in these networks, unknown addresses are dropped
     # If there are any, every other port might lead to a pod to which group traffic can be denied.
     known_ports: frozenset[str] | None = None
+    # Whether the other ports, and the addresses that are not `filtered`, get no IP packet at all.
+    closes_unknown: bool = False
 
     @property
     def needs_table(self) -> bool:
@@ -436,6 +444,7 @@ class Plan:
     maps: dict[str, VerdictMap] = field(default_factory=dict)
     counters: set[str] = field(default_factory=set)
     counts_flows: bool = True
+    audits: bool = False  # the counted drops accept instead
     bridge: str = "weave"
     frames: FramePlan = field(default=FramePlan(), compare=False)
 

@@ -118,6 +118,7 @@ class Planner:
         self._node = node
         self._editor = PlanEditor()
         self._editor.plan.counts_flows = options.counts_flows
+        self._editor.plan.audits = options.audits
         self._editor.plan.bridge = options.bridge
         self._sets = PodSets(model, node, self._editor)
         self._known_addresses = KnownAddresses(model, self._editor) if options.closed else None
@@ -183,7 +184,8 @@ class Planner:
             self._update_ingress_filtered(affected)
             self._local_addresses = {key: local.addresses for key, local in self._locals.items()}
             self._classes.remove_unused()
-        self.remote_ingress.update(dirty, pods, self._ingress_filtered)
+        # In a joined mesh only the receiver filters, since the sender's host may have other rules.
+        self.remote_ingress.update(dirty, pods, {} if self._model.is_joined else self._ingress_filtered)
         # Without a port, no copy has a tag.
         self.group_egress.update(dirty, pods, self._local_addresses if self._model.ports else {})
         self.hidden_clients.follow(dirty, pods)
@@ -196,7 +198,8 @@ class Planner:
         if affected or node_state != self._node_state:
             self._node_state = node_state
             self._update_closed_ports()
-            self._update_ports()
+            if not self._options.audits:
+                self._update_ports()
         self._update_base_chains()
         change = self._editor.take_change()
         change.assigned, change.released = assigned, released - dirty.expired
@@ -241,8 +244,9 @@ class Planner:
         self._port_inputs = inputs
         ports = list(groups.plan_ports(model.ports, pods, filtered, isolated, deniable, tagged))
         known = groups.plan_unknown_ports(model.ports, isolated | deniable | tagged)
+        known = frozenset(model.ports) if self._model.is_joined else known
         networks = model.pod_networks if filtered or options.closed or tagged else ()
-        self.plan.frames = FramePlan(filtered, frozenset(ports), networks, options.closed, known)
+        self.plan.frames = FramePlan(filtered, frozenset(ports), networks, options.closed, known, self._model.is_joined)
         with_tag = [port for port in ports if port.tag]
         groups.update_receiver_maps(self._editor, with_tag, is_needed=bool(with_tag) or is_active)
         for chain, is_needed in (
@@ -264,7 +268,7 @@ class Planner:
         filters_egress = bool(egress_tiers) or self._isolates_any(Direction.EGRESS)
         has_receivers = groups.RECEIVERS in self.plan.chains
         link_local = self.link_local = LinkLocalFilter(
-            unicast=filters_ingress or filters_egress,
+            unicast=(filters_ingress or filters_egress) and not self._options.audits,
             multicast=filters_egress,
             to_node=self._tiers.can_deny_node(),
         )
@@ -279,6 +283,7 @@ class Planner:
             ingress_tiers,
             has_receivers=has_receivers,
             has_remote_pods=has_remote,
+            is_joined=self._model.is_joined,
         )
         for chain, is_needed in (
             (ingress, True),

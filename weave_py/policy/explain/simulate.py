@@ -93,6 +93,8 @@ def _evaluate_match(plan: Plan, match: Match, connection: PolicyConnection, lear
             return destination.version == parsed.version and (destination in parsed) != negate
         case nft.FromNetwork(network):
             return ip_address(connection.source) in ip_network(network)
+        case nft.InInterface(negate=True) | nft.NotFromTunnel():
+            return False
         case nft.InInterface() | nft.OutInterface():
             # The rules name only the pods' bridge.
             return True

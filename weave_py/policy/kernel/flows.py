@@ -64,6 +64,8 @@ _REMOTE = "{}-remote"
 _UDP_TIMEOUT = Path("/proc/sys/net/netfilter/nf_conntrack_udp_timeout_stream")
 # Among the addresses of `stream_tracked_flows`, this prefix stands for all link-local ones.
 ANY_LINK_LOCAL = b"\xfe\x80"
+# This one stands for all addresses.
+ANY_ADDRESS = b""
 
 # The control ports, by server and protocol.
 _ControlPorts = dict[tuple[bytes, int], list[int]]
@@ -108,6 +110,17 @@ class TrackedFlow:
         return FlowConnection(self.flow, client.source_port)
 
     @property
+    def dialled(self) -> Flow:
+        """The flow before DNAT."""
+        original = self.entry.original
+        is_own = not (self.masters or self.is_reversed)
+        return (
+            replace(self.flow, destination=original.destination, port=original.destination_port)
+            if is_own
+            else self.flow
+        )
+
+    @property
     def may_be_reversed(self) -> bool:
         """Whether the server may have sent the first tracked segment. No connection with NAT survives that."""
         entry = self.entry
@@ -144,7 +157,8 @@ def stream_tracked_flows(addresses: Collection[bytes]) -> Iterator[TrackedFlow]:
     """
     endpoints, announced, originals = frozenset(addresses), [], set()
     with as_nft_error("unable to read the tracked connections"), Conntrack() as conntrack:
-        for entry in conntrack.list_entries(_WithLinkLocal(endpoints) if ANY_LINK_LOCAL in endpoints else endpoints):
+        wanted = _WithLinkLocal(endpoints) if ANY_LINK_LOCAL in endpoints else endpoints
+        for entry in conntrack.list_entries(None if ANY_ADDRESS in endpoints else wanted):
             if entry.master:
                 announced.append(entry)
                 originals.add(entry.master)

@@ -41,15 +41,17 @@ _CONTAINERS, _TWO_TAGS_CONTAINERS, _ANONYMOUS = "containers", "two-tags-containe
 _GROUPS, _TWO_TAGS_GROUPS = "tagged-groups", "two-tags-groups"
 _TO_SUBNET, _FLOODED = "to-subnet", "flooded"
 _UNKNOWN_PORT, _TWO_TAGS_UNKNOWN_PORT = "unknown-port", "two-tags-unknown-port"
+_TO_PORT, _CLOSED = "to-port", "closed"
 _BASE_CHAINS = {"forward": Hook.FORWARD, "input": Hook.INPUT}
 _CHAINS = (
     _TAGGED, _TWO_TAGS, _TWO_TAGS_PODS, _CONTAINERS, _TWO_TAGS_CONTAINERS, _GROUPS, _TWO_TAGS_GROUPS, TAG_DROPS,
-    _ANONYMOUS, RECEIVERS, _TO_SUBNET, _FLOODED, _UNKNOWN_PORT, _TWO_TAGS_UNKNOWN_PORT,
+    _ANONYMOUS, RECEIVERS, _TO_SUBNET, _FLOODED, _UNKNOWN_PORT, _TWO_TAGS_UNKNOWN_PORT, _TO_PORT, _CLOSED,
 )  # fmt: skip
 _PRIORITY = -200
 _PORT_PREFIX = "vethwepl"
 _TAG_TYPES, _TAG_BYTES = (0x8100, 0x88A8), 4
 _DHCP_PORT = 67
+_ARP = 0x0806
 # The rules of all pods are written again when one ends.
 _CACHED_ADDRESSES = 1024
 # The EtherTypes, by address size in bytes.
@@ -147,14 +149,15 @@ def _build_table(plan: FramePlan) -> Description:
 
 
 def _fill_table(change: Transaction, plan: FramePlan) -> None:
-    rules = [*_list_unicast_rules(plan), *_list_tag_rules(plan.closed), *_list_flood_rules(plan)]
+    rules = list(_list_closing_rules()) if plan.closes_unknown else []
+    rules += [*_list_unicast_rules(plan), *_list_tag_rules(plan.closed), *_list_flood_rules(plan)]
     if plan.filtered:
         rules += _list_container_rules(knows_ports=plan.has_all_ports)
     if plan.filtered or plan.ports:
         rules += _list_group_rules()
     if (known := plan.known_ports) is not None:
         change.add_members(_KNOWN_PORTS, Key.INTERFACE, (SetMember(nf.encode_ifname(name)) for name in known))
-        rules += _list_unknown_port_rules(plan.pod_networks)
+        rules += () if plan.closes_unknown else _list_unknown_port_rules(plan.pod_networks)
     for chain, expressions in rules:
         change.add_rule(chain, expressions)
     _add_pods(change, plan.filtered, plan.ports)
@@ -231,6 +234,25 @@ def _list_tag_rules(closed: Collection[Network]) -> Iterator[tuple[str, nf.Expre
     yield TAG_DROPS, nf.counter() + nf.drop()
 
 
+def _list_closing_rules() -> Iterator[tuple[str, nf.Expression]]:
+    """The rules that close a container until the plan has it.
+
+    They need its port, since the plan may still have its address as that of an earlier container.
+    """
+    close, leave = nf.jump(_CLOSED), nf.return_to_caller()
+    yield "forward", nf.in_interface_prefix(_PORT_PREFIX) + nf.in_interface_in(_KNOWN_PORTS, negate=True) + close
+    yield "forward", nf.out_interface_prefix(_PORT_PREFIX) + nf.jump(_TO_PORT)
+    yield _TO_PORT, nf.out_interface_in(_KNOWN_PORTS, negate=True) + close
+    for size, name in _SETS.items():
+        yield _TO_PORT, _match_type(_ETHERTYPES[size], 1) + nf.network_bytes_in(_DESTINATION[size], size, name) + leave
+    yield from ((_TO_PORT, _match_network(group, _DESTINATION, 1) + leave) for group in _ANY_GROUP)
+    yield _TO_PORT, _match_type(_ETHERTYPES[4], 1) + nf.out_interface_and_destination_in(_BROADCASTS) + leave
+    yield from ((_TO_PORT, _match_type(ethertype, 1) + close) for ethertype in _ETHERTYPES.values())
+    yield _CLOSED, nf.ethertype(_ARP) + leave
+    yield from ((_CLOSED, rule) for rule in _exempt_discovery(1))
+    yield _CLOSED, nf.counter() + nf.drop()
+
+
 def _list_unicast_rules(plan: FramePlan) -> Iterator[tuple[str, nf.Expression]]:
     """Spare most packets all other rules, which concern only tags, IPv6, groups and the source 0.0.0.0."""
 
@@ -239,7 +261,7 @@ def _list_unicast_rules(plan: FramePlan) -> Iterator[tuple[str, nf.Expression]]:
 
     has_source = _match_type(_ETHERTYPES[4], 1) + exclude(_SOURCE, _UNSPECIFIED)
     yield "input", has_source + nf.to_macs(*_UNICAST_MACS) + nf.accept()
-    if plan.known_ports is not None:
+    if plan.known_ports is not None and not plan.closes_unknown:
         return
     is_unicast = has_source + exclude(_DESTINATION, _UNSPECIFIED) + exclude(_DESTINATION, _ABOVE_UNICAST)
     # This match comes last, since nft would otherwise take it for implied, and omit it from a saved ruleset.

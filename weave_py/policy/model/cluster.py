@@ -179,6 +179,11 @@ class Model(PodModel):
 
     # --- hosts ---
 
+    @property
+    def is_joined(self) -> bool:
+        """Whether this is a mesh with access rules instead of a cluster."""
+        return self.guard is not None and self.guard.is_joined
+
     def find_host(self, name: str) -> Pod | None:
         """The pod that stands for a node; None if policies do not apply to hosts."""
         return make_host(self._node_objects[name]) if self.guard and name in self.nodes else None

@@ -30,7 +30,7 @@ _NODES = {4: ("nodes", Key.IPV4, nf.PacketField.SOURCE4), 6: ("nodes6", Key.IPV6
 _FROM_TUNNEL = "from_tunnel"
 # The VXLAN devices and the TAP devices.
 _TUNNEL_PORT_PREFIXES = ("vxlan-", "vethwe-")
-_TUNNEL_MARK, _TUNNEL_PRIORITY = 0x02000000, 0x7E220000
+TUNNEL_MARK, _TUNNEL_PRIORITY = 0x02000000, 0x7E220000
 # Our chain runs after other programs' chains.
 _LAST = 10_000
 # What an exit does not forward to: private, shared and link-local addresses, which include clouds' metadata services.
@@ -51,7 +51,7 @@ def add_objects(description: Description, plan: FirewallPlan) -> None:
 
 def describe_marks() -> Description:
     """Describe the chain of `bridge weave` that marks the frames which the tunnel passes to this host."""
-    label = (nf.set_mark(_TUNNEL_MARK, _TUNNEL_MARK), nf.set_priority(_TUNNEL_PRIORITY))
+    label = (nf.set_mark(TUNNEL_MARK, TUNNEL_MARK), nf.set_priority(_TUNNEL_PRIORITY))
     description = SENDER_LABELS.describe()
     description.add_chain(_FROM_TUNNEL, Hook.INPUT, _LAST)
     for prefix in _TUNNEL_PORT_PREFIXES:
@@ -84,7 +84,7 @@ def restore_mark(plan: FirewallPlan) -> Iterator[PlannedRule]:
     """
     if plan.route_to is not None and not plan.is_node:
         has_lost_mark = (nf.priority(_TUNNEL_PRIORITY), nf.mark(0))
-        yield PlannedRule("from the tunnel", (*has_lost_mark, nf.set_mark(_TUNNEL_MARK, _TUNNEL_MARK)))
+        yield PlannedRule("from the tunnel", (*has_lost_mark, nf.set_mark(TUNNEL_MARK, TUNNEL_MARK)))
 
 
 def select_own_addresses(plan: FirewallPlan) -> Iterator[PlannedRule]:
@@ -102,7 +102,7 @@ def select_forwarded(plan: FirewallPlan) -> Iterator[PlannedRule]:
         inbound = (nf.in_interface(plan.bridge, negate=True), nf.out_interface(plan.bridge))
         yield PlannedRule("routed into the overlay", (*inbound, nf.jump(INTO_MESH)))
     if plan.route_to is not None:
-        outbound = (nf.mark(_TUNNEL_MARK, _TUNNEL_MARK), nf.in_interface(plan.bridge), nf.set_mark(0, _TUNNEL_MARK))
+        outbound = (nf.mark(TUNNEL_MARK, TUNNEL_MARK), nf.in_interface(plan.bridge), nf.set_mark(0, TUNNEL_MARK))
         yield PlannedRule("routed out of the overlay", (*outbound, nf.jump(OUT_OF_MESH)))
 
 
