@@ -16,6 +16,7 @@ _weave() {
         connect) words="--replace $(weave status targets 2>/dev/null)" ;;
         forget) words="$(weave status targets 2>/dev/null)" ;;
         members) words="--json" ;;
+        access) words="apply off group explain drops --audit --force --json" ;;
         rmpeer) words="--force --strict --json $(weave report -f '{{range .Router.Peers}}{{.NickName}} {{end}}' 2>/dev/null | tr ' ' '\n')" ;;
         password) words="status rotate give finish show --file --finish --force --json" ;;
         prime) words="--force" ;;
@@ -37,10 +38,10 @@ _weave() {
         report) words="-f --bundle --output" ;;
         npc) words="status list drops explain flows try learn check clear --json -f -n --since --denied --why-not --request --header" ;;
         completion) words="bash zsh fish" ;;
-        help) words="$(printf '%s\n' init invite join launch stop reset hand-back setup setup-systemd setup-cni setup-podman setup-swarm version connect forget members rename revoke rmpeer password prime rejoin confirm-move attach detach ps expose route hide bgp-config attach-bridge bridge-type docker-bridge-ip dns-add dns-remove dns-lookup dns-args status events ping ui doctor report npc completion help)" ;;
+        help) words="$(printf '%s\n' init invite join launch stop reset hand-back setup setup-systemd setup-cni setup-podman setup-swarm version connect forget members access rename revoke rmpeer password prime rejoin confirm-move attach detach ps expose route hide bgp-config attach-bridge bridge-type docker-bridge-ip dns-add dns-remove dns-lookup dns-args status events ping ui doctor report npc completion help)" ;;
     esac
     if [ "$COMP_CWORD" = 1 ]; then
-        words="init invite join launch stop reset hand-back setup setup-systemd setup-cni setup-podman setup-swarm version connect forget members rename revoke rmpeer password prime rejoin confirm-move attach detach ps expose route hide bgp-config attach-bridge bridge-type docker-bridge-ip dns-add dns-remove dns-lookup dns-args status events ping ui doctor report npc completion help --help --version"
+        words="init invite join launch stop reset hand-back setup setup-systemd setup-cni setup-podman setup-swarm version connect forget members access rename revoke rmpeer password prime rejoin confirm-move attach detach ps expose route hide bgp-config attach-bridge bridge-type docker-bridge-ip dns-add dns-remove dns-lookup dns-args status events ping ui doctor report npc completion help --help --version"
     fi
     mapfile -t COMPREPLY < <(compgen -W "$words" -- "$word")
 }

@@ -203,6 +203,25 @@ _MESH = (
         examples=("weave members",),
     ),
     Command(
+        "access", "show the access rules and which hosts enforce them; apply a file of rules, or ask about it",
+        "hosts.access.commands:run_access", "[<subcommand> ...]",
+        options=(
+            CommandOption("--audit", "drop nothing, and only list what the rules deny", only_with="apply"),
+            CommandOption("--force", "go on although some hosts would not enforce the rules", only_with="apply"),
+            _JSON,
+        ),
+        subcommands={
+            "apply": "<file>: run the file's tests, and put its rules in force; run it on the host that invited",
+            "off": "remove the rules, which allows everything",
+            "group": "<host> <group>,... | none: replace a host's groups",
+            "explain": "<source> <destination>:<port>[/udp]: name the line that allows a connection",
+            "drops": "list the connections that the hosts have denied last",
+        },
+        examples=("weave access apply rules --audit", "weave access explain laptop db:5432", "weave access"),
+        notes=("explain exits with 1 for a denial, and apply if a connected host has not confirmed the rules.",),
+        reads_stdin=True,
+    ),
+    Command(
         "rename", "give a host another name; it keeps its key and its addresses",
         "hosts.membership.members.rename:rename_host", "<name> <new_name>",
         examples=("weave rename desk workstation",),

@@ -43,6 +43,7 @@ FEATURES = (
     Feature("hosts.membership", ("component", "cleanup", "launch"), runs=lambda settings: bool(settings.key_file)),
     Feature("hosts.membership.joined", ("component",), runs=lambda settings: bool(settings.key_file)),
     Feature("hosts.routes", ("component", "problems", "cleanup")),
+    Feature("hosts.access", ("component",), runs=lambda settings: bool(settings.key_file)),
     Feature("router.monitor", ("component",)),
     Feature("policy", ("problems",)),
     Feature("policy.flows", ("monitor",)),
