@@ -18,7 +18,7 @@ from typing import NamedTuple
 from urllib.parse import urlencode
 
 from lab.net import inside, load_factor, run
-from lab.router import RANGE, socket_in, wait_until
+from lab.router import RANGE, Router, socket_in, wait_until
 from tests.clusters import Cluster, chain_links, cluster, mesh_links
 from tests.e2e.host_keys import start_with_key
 from tests.namespaces import within
@@ -91,8 +91,11 @@ class AccessMesh:
     def set_groups(self, number: int, groups: str) -> None:
         self.testbed.routers[1].post("/groups", urlencode({"hosts": f"host{number}", "groups": groups}))
 
+    def _list_running(self) -> list[Router]:
+        return [router for router in self.testbed.routers.values() if router.process is not None]
+
     def await_rules(self) -> None:
-        running = sum(not router.has_exited() for router in self.testbed.routers.values())
+        running = len(self._list_running())
 
         def are_current() -> bool:
             states = json.loads(self.testbed.routers[1].get("/access/hosts?wait=true"))
@@ -112,7 +115,7 @@ class AccessMesh:
                 for one in end.addresses
             )
 
-        running = [router for router in self.testbed.routers.values() if not router.has_exited()]
+        running = self._list_running()
         wait_until("all routers know the addresses", lambda: all(map(knows_ends, running)), 20)
 
     def list_explained(self, attempts: Iterable[Attempt], number: int = 1) -> set[Attempt]:

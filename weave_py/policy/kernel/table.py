@@ -9,6 +9,7 @@ on the network namespace of the thread that created the object.
 import contextlib
 from collections.abc import Callable, Collection
 from dataclasses import replace
+from functools import partial
 
 from linux.nft import own_tables
 from linux.nft.audit import explain_differences
@@ -149,8 +150,16 @@ class PolicyTable:
 
     def apply(self, change: Change, after: Plan) -> None:
         """Apply a change to the plan that is in the kernel. After an NftError the whole table must be written."""
+        steps = [partial(self._update_frames, after), partial(self._apply_change, change, after)]
+        # A port that is closed until it is known must open last.
+        for step in reversed(steps) if after.frames.closes_unknown else steps:
+            step()
+
+    def _update_frames(self, after: Plan) -> None:
         if FRAME_TABLE not in self.refused:
             self._frames.update(after.frames)
+
+    def _apply_change(self, change: Change, after: Plan) -> None:
         gone = {name: base for name, base in self._idle_chains.items() if name not in after.chains} | change.gone_chains
         idle = {name: base for name, base in gone.items() if base}
         if idle and not any(map(is_name_set, after.sets)):
