@@ -6,6 +6,7 @@ import socket
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 from lab.net import inside, load_factor
 from lab.router import peer_name, socket_in, wait_until
@@ -17,7 +18,7 @@ from weave_py.hosts.membership.key_file import write_key_file
 _ETHER_TYPE = 0x88B5
 
 
-def find_authority(testbed):
+def find_authority(testbed) -> Path:
     return testbed.directory / "config.keys/authority"
 
 
