@@ -152,8 +152,8 @@ class EbpfDataPath(VxlanDataPath):
             raise OverlayError(f"encrypted without ESP: {self._ipsec_problem or 'this host has encryption turned off'}")
         if self.mtu > maps.MAX_MTU:
             raise OverlayError(f"the MTU {self.mtu} exceeds {maps.MAX_MTU}, the most that eBPF carries")
-        if len(self._links) >= maps.MAX_HOPS:
-            raise OverlayError(f"{maps.MAX_HOPS} links are carried by the kernel already")
+        if len(self._links) >= maps.MAX_LINKS - 1:
+            raise OverlayError(f"{maps.MAX_LINKS - 1} links are carried by the kernel already")
         try:
             per_peer = params.features.get(PER_PEER_FEATURE) == "1"
             route = KernelRoute(KernelPathKind.FAST, pack_host(remote), pack_host(local), per_peer=per_peer)
@@ -257,7 +257,8 @@ class EbpfDataPath(VxlanDataPath):
         self._links[forwarder.peer] = forwarder
         self.underlay.add_link(forwarder)
         index = self.table.admit_source(forwarder.route.next_hop, forwarder.peer)
-        self._counted_links = max(self._counted_links, index + 1)
+        if index >= self._counted_links:
+            self._counted_links, self._counters_read_at = index + 1, -inf
         self._links_by_index.setdefault(index, set()).add(forwarder)
         return index
 
@@ -274,7 +275,7 @@ class EbpfDataPath(VxlanDataPath):
     def read_link_counters(self, index: int) -> LinkCounters:
         # A report asks for every link, and each reading copies the counters of all links and CPUs.
         if self._counters_read_at != (now := self.loop.time()):
-            self._counters, self._counters_read_at = self.kernel.read_totals(), now
+            self._counters, self._counters_read_at = self.kernel.read_totals(self._counted_links), now
         return LinkCounters.unpack(self._counters, index)
 
     def set_link_mtu(self, index: int, mtu: int) -> None:

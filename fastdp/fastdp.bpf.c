@@ -39,7 +39,7 @@ struct map DATA("maps") checks_senders = { BPF_MAP_TYPE_ARRAY, 4, sizeof(__u32),
 struct map DATA("maps") announcements = { BPF_MAP_TYPE_LRU_HASH, ANNOUNCEMENT_KEY, sizeof(__u64), 4096, 0 };
 // The floods of each link. They are counted apart from other frames, so that they do not make the daemon probe all links.
 // `size` is the IP packet's in the current flood, and `is_too_long` is set if that has exceeded the MTU of a link.
-struct floods { struct traffic links[MAX_LINKS]; __u32 size, is_too_long; };
+struct floods { struct traffic links[CPU_LINKS]; __u32 size, is_too_long; };
 struct map DATA("maps") floods = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct floods), 1, 0 };
 
 INLINE struct floods *get_floods(void)
@@ -77,6 +77,7 @@ INLINE void cache_store(struct last_frame *cache, __u32 device, __u32 link)
 INLINE int send_unicast(struct __sk_buff *skb, struct cpu *cpu, const struct peer *route, __u32 vni)
 {
     count_sent(skb, cpu, route->link, OUT_UNICAST);
+    report_relayed(route, vni >> 12);
     if (set_tunnel_key(skb, route, vni, ORIGIN_TTL))
         return drop(NO_KEY);
     return route->device == skb->ifindex ? TC_ACT_OK : redirect(route->device, 0);
@@ -120,9 +121,7 @@ GLOBAL int send_copy(struct __sk_buff *skb, __u32 hop, __u32 source, __u32 ttl)
         flood->is_too_long = 1;
         return 0;
     }
-    struct traffic *traffic = &flood->links[route->link % MAX_LINKS];
-    traffic->frames_out += count_segments(skb);
-    traffic->bytes_out += skb->len;
+    add_traffic(flood->links, route->link, SENT, count_segments(skb), skb->len);
     return set_tunnel_key(skb, route, source | hop << 12, ttl) || clone_redirect(skb, route->device, 0);
 }
 
@@ -289,11 +288,8 @@ INLINE int deliver_local(struct __sk_buff *skb, struct cpu *cpu, __u32 port)
 INLINE void count_flood_received(const struct __sk_buff *skb, __u32 link)
 {
     struct floods *flood = get_floods();
-    if (!flood)
-        return;
-    struct traffic *traffic = &flood->links[link % MAX_LINKS];
-    traffic->frames_in += count_segments(skb);
-    traffic->bytes_in += skb->len;
+    if (flood)
+        add_traffic(flood->links, link, RECEIVED, count_segments(skb), skb->len);
 }
 
 // Returns whether the parent of this source has just changed, so that the previous one may have delivered a flood.

@@ -230,7 +230,7 @@ class FastForwarder:
     def _start_late(self) -> None:
         if not self._stopped:
             self._start_link()
-            self._path.sink.rewrite_tables()
+            self._path.sink.rewrite_tables(self.peer)
 
     def _start_link(self) -> None:
         self._register()

@@ -14,6 +14,7 @@ from pathlib import Path
 from fastdp.errors import KernelError as KernelError
 from fastdp.errors import translate_errors
 from fastdp.maps import (
+    CPU_LINKS,
     KEY,
     LEARNED,
     MAX_LINKS,
@@ -58,6 +59,9 @@ class LoadedPrograms:
 
     def __init__(self, existing: Mapping[str, BpfMap]) -> None:
         self.forwarding, self.maps = load_programs((*tc.PARENTS, _SEND_PROBE), existing)
+        # The map of 0.4.0 is smaller, and narrow links would lose their long frames until they are established again.
+        for link, mtu in existing["link_mtus"].read_nonzero().items() if "link_mtus" in existing else ():
+            self.maps["link_mtus"].set(KEY.pack(link), mtu)
         for name, unused in existing.items():
             if self.maps.get(name) is not unused:
                 unused.close()
@@ -250,11 +254,12 @@ class AttachedPrograms:
 
     def read_traffic(self, links: int, *, with_floods: bool) -> list[bytes]:
         """Return each CPU's counters of the links with an index below `links`. The flood counters come last."""
-        return slice_traffic(self.read_cpus(), self.read_floods() if with_floods else b"", links)
+        shared = self.maps["shared_links"].get(KEY.pack(0)) if links > CPU_LINKS else None
+        return slice_traffic(self.read_cpus(), self.read_floods() if with_floods else b"", shared or b"", links)
 
-    def read_totals(self) -> bytes:
-        """Return the traffic of all links, for `LinkCounters.unpack`."""
-        return sum_traffic(self.read_traffic(MAX_LINKS, with_floods=True))
+    def read_totals(self, links: int = MAX_LINKS) -> bytes:
+        """Return the traffic of the links with an index below `links`, for `LinkCounters.unpack`."""
+        return sum_traffic(self.read_traffic(links, with_floods=True))
 
     def read_cpus(self) -> bytes:
         return self.maps["cpus"].get(KEY.pack(0)) or b""

@@ -20,10 +20,10 @@ from mesh.overlay.frames import ETHERNET_HEADER
 NO_SHORT_ID = 0xFFFF
 # The next hops in one entry of `trees`. Further ones are in the entry whose key also has this bit.
 TREE_HOPS, TREE_CONTINUATION = 256, 0x1000
-# The number of links with counters of their own. All further links share the counters of link 0.
-MAX_LINKS = 512
-# The number of links on fastdp.
-MAX_HOPS = MAX_LINKS - 1
+# The indexes of links, of which 0 is for those that get no other; and the first ones, which each CPU counts by itself.
+MAX_LINKS, CPU_LINKS = 4096, 512
+# The next hops of one source's floods.
+MAX_HOPS = 2 * TREE_HOPS - 1
 NO_LINK = 0x3FFF
 # This enables the programs of offload.bpf.c that have the same number.
 OFFLOAD_LAYOUT = 4
@@ -52,9 +52,11 @@ UPCALL_SIZE = _UPCALL.size
 # The largest MTU whose frames can become upcalls: a program grows no frame beyond the kernel's SKB_MAX_ALLOC, which is
 # four pages less struct skb_shared_info.
 MAX_MTU = 4 * mmap.PAGESIZE - 320 - UPCALL_SIZE - ETHERNET_HEADER
-CPU_SIZE = _LINKS + MAX_LINKS * _TRAFFIC.size
-FLOODS_SIZE = MAX_LINKS * _TRAFFIC.size + 8
+CPU_SIZE = _LINKS + CPU_LINKS * _TRAFFIC.size
+FLOODS_SIZE = CPU_LINKS * _TRAFFIC.size + 8
 _REPLY = struct.Struct("=QH2sI")
+# `struct shared_links`: the counters of direct routing follow those of the traffic.
+SHARED_DIRECT_OFFSET = MAX_LINKS * _TRAFFIC.size
 TREE_SIZE = _TREE.size + 2 * TREE_HOPS
 
 # Names of the counters, in the order of `enum count`.
@@ -124,6 +126,11 @@ class KernelRoute(NamedTuple):
     upstream: int = 0
     retained: bool = False  # the peer's router is away (`fastdp.retention`)
 
+    @property
+    def is_parent(self) -> bool:
+        """Whether the peer sends its floods to us itself, as a neighbour does unless its link is unlisted."""
+        return self.is_neighbour and (self.upstream in (0, self.link) or not self.link)
+
     def pack(self, *, leaf: bool = False) -> bytes:
         """Encode the entry. `leaf` means that we pass this peer's floods on to no next hop."""
         flags = _NO_FRAGMENTS | (_NO_CHECKSUM if _is_v4(self.next_hop) else _IPV6)
@@ -153,6 +160,8 @@ class KernelMap(Protocol):
     def delete(self, key: bytes) -> None: ...
 
     def list_keys(self) -> list[bytes]: ...
+
+    def pop(self) -> bytes | None: ...
 
 
 class FloodTree(NamedTuple):
@@ -208,13 +217,15 @@ def unpack_counts(values: bytes) -> Counter[str]:
     return Counter(dict(zip(COUNTS, map(sum, zip(*per_cpu, strict=True)), strict=False)))
 
 
-def slice_traffic(cpus: bytes, floods: bytes, links: int) -> list[bytes]:
-    """Return each CPU's counters of the first links. They are cheap to compare with earlier ones."""
-    return [
-        values[offset : offset + links * _TRAFFIC.size]
+def slice_traffic(cpus: bytes, floods: bytes, shared: bytes, links: int) -> list[bytes]:
+    """Return each CPU's counters of the first links, which are cheap to compare. The first CPU gets the shared ones."""
+    slices = [
+        values[offset : offset + min(links, CPU_LINKS) * _TRAFFIC.size]
         for values, first, size in ((cpus, _LINKS, CPU_SIZE), (floods, 0, FLOODS_SIZE))
         for offset in range(first, len(values), size)
     ]
+    slices[0] += shared[CPU_LINKS * _TRAFFIC.size : links * _TRAFFIC.size]
+    return slices
 
 
 def sum_traffic(traffic: list[bytes]) -> bytes:
@@ -267,7 +278,7 @@ def pack_host(text: str) -> bytes:
 
 
 # Periodic checks and writes of routes ask for the addresses of all links.
-@lru_cache(maxsize=2 * MAX_LINKS)
+@lru_cache(maxsize=MAX_LINKS)
 def format_host(address: bytes) -> str:
     return str(IPv4Address(_HOST_V4.unpack(address)[0]) if _is_v4(address) else IPv6Address(address))
 

@@ -49,6 +49,7 @@ INLINE int send_flow(struct __sk_buff *skb, const struct context *context, const
     const struct action *action = &match->flow->action;
     __u32 peer = action->to_peer, vni = context->config->ourself | peer << 12;
     count_frames_out(route, count_segments(skb), READ_CONTEXT(skb, len));
+    report_relayed(route, peer);
     const struct link *link = find_link(peer, route);
     if (link) {
         if (choose_direct(skb, context, packet, &action->addresses, action->ports, action->routable, route, link))

@@ -8,7 +8,7 @@ from collections import Counter
 from enum import IntEnum, IntFlag
 from typing import NamedTuple
 
-from fastdp.maps import MAX_LINKS, pack_host
+from fastdp.maps import CPU_LINKS, SHARED_DIRECT_OFFSET, pack_host
 from mesh.base.names import PeerName
 
 # Names of the counters, in the order of `enum offload_count`.
@@ -33,7 +33,7 @@ _COUNTS = struct.Struct("=16Q")
 _DIRECT = struct.Struct("=3Q")
 # `struct offload_cpu`: the counters, the traffic of every link, and what only the programs use.
 _CPU_STATE_SIZE = 144  # the members from `tick` to `trace`
-OFFLOAD_CPU_SIZE = _COUNTS.size + MAX_LINKS * _DIRECT.size + _CPU_STATE_SIZE + _CONNECTION.size
+OFFLOAD_CPU_SIZE = _COUNTS.size + CPU_LINKS * _DIRECT.size + _CPU_STATE_SIZE + _CONNECTION.size
 NO_KERNEL_LINK = bytes(_LINK.size)
 _THIS_HOST = bytes(8)
 _IPV4_MAPPED = bytes(10) + b"\xff\xff"
@@ -245,11 +245,12 @@ def unpack_offload_counts(values: bytes) -> Counter[str]:
     return Counter(dict(zip(OFFLOAD_COUNTS, map(sum, zip(*per_cpu, strict=True)), strict=False)))
 
 
-def unpack_direct_counters(values: bytes) -> dict[int, DirectCounters]:
-    """Return the counters that are not all zero by the links' indexes, summed over the per-CPU `values`."""
+def unpack_direct_counters(values: bytes, shared: bytes) -> dict[int, DirectCounters]:
+    """Return the counters that are not all zero by the links' indexes, from the per-CPU `values` and `shared`."""
     # The counters are added as one long number for each CPU, since no counter overflows into the next.
-    size = MAX_LINKS * _DIRECT.size
+    size = CPU_LINKS * _DIRECT.size
     starts = range(_COUNTS.size, len(values), OFFLOAD_CPU_SIZE)
     total = sum(int.from_bytes(values[start : start + size], "little") for start in starts)
-    rows = _DIRECT.iter_unpack(total.to_bytes(size, "little"))
+    used = shared[SHARED_DIRECT_OFFSET + size :].rstrip(b"\0")
+    rows = _DIRECT.iter_unpack(total.to_bytes(size, "little") + used + bytes(-len(used) % _DIRECT.size))
     return {link: DirectCounters(*row) for link, row in enumerate(rows) if any(row)}

@@ -323,7 +323,9 @@ class OffloadState:
 
     def read_direct_counters(self) -> dict[int, DirectCounters]:
         """Return the counters that are not all zero, by the index of the link's traffic counters."""
-        return offload_maps.unpack_direct_counters(self._read_cpus())
+        with self._map_lock, translate_errors():
+            shared = self._shared["shared_links"].get(KEY.pack(0)) if self._maps else None
+        return offload_maps.unpack_direct_counters(self._read_cpus(), shared or b"")
 
     def _read_cpus(self) -> bytes:
         with self._map_lock, translate_errors():

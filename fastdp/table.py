@@ -238,7 +238,7 @@ class KernelTable:
         self._reconcile_addresses()
         self._write_owner_ids(self._short_ids if self.is_sparse() else {})
         retained = self.list_retained()
-        return {self.owners[short_id] for short_id in retained.keys() & self.owners if retained[short_id].is_neighbour}
+        return {self.owners[short_id] for short_id in retained.keys() & self.owners if retained[short_id].is_parent}
 
     def _write_owner_ids(self, wanted: Mapping[PeerName, int]) -> None:
         """Write the short ids of the hosts that ARP requests are directed to. Without our own, all are flooded."""
@@ -252,12 +252,28 @@ class KernelTable:
             else:
                 short_ids.delete(key)
 
+    def set_next_hop(self, peer: PeerRoute) -> bool:
+        short_id = self._short_ids.get(peer.name, NO_SHORT_ID)
+        previous = self._routes.get(short_id)
+        if previous is None or peer.forwarder is None or previous.retained:
+            return False
+        if previous.is_neighbour and previous.next_hop in self._ended:
+            return False  # The peer's router may be away, so the entry is to be retained.
+        route = self._build_route(peer.name, short_id, peer.forwarder)._replace(upstream=previous.upstream)
+        if route != previous:
+            self._write_route(short_id, route)
+        return True
+
+    def take_relayed(self) -> list[PeerName]:
+        short_ids = {KEY.unpack(report)[0] for report in iter(self._maps["relayed"].pop, None)}
+        return [self.owners[short_id] for short_id in short_ids & self.owners.keys()]
+
     def _write_hold_downs(self, deadlines: Mapping[int, float], routes: Mapping[int, KernelRoute]) -> None:
         """Write the deadlines, which must precede the routes. A retained neighbour stays its own parent."""
         wanted = {
             short_id: until
             for short_id, until in deadlines.items()
-            if not (routes[short_id].retained and routes[short_id].is_neighbour)
+            if not (routes[short_id].retained and routes[short_id].is_parent)
         }
         for short_id in wanted.keys() | self._hold_downs.keys():
             until = wanted.get(short_id, 0.0)
@@ -389,15 +405,18 @@ class KernelTable:
                 if self.retention.is_revoked(entry) and route.is_neighbour and route.next_hop in self._held_until:
                     self._held_until[route.next_hop] = self._clock()
                 del entries[short_id], retained[short_id]
-            elif entry.has_detour and not route.is_neighbour:
+            elif entry.has_detour and not route.is_parent:
                 # Sleeve accepts this peer's floods from its parent in the topology, so the kernel needs the same.
                 retained[short_id] = route._replace(upstream=desired[short_id].upstream)
+            elif route.is_neighbour and not route.is_parent:
+                retained[short_id] = route._replace(upstream=self._settled[0].get(short_id, route).upstream)
         return {short_id: route._replace(retained=True) for short_id, route in retained.items()}
 
     def _find_last_route(self, short_id: int, route: KernelRoute, desired: KernelRoute | None) -> KernelRoute | None:
         """Return the route to retain for a peer that has lost its link or route, or None if it had no working one."""
         if route.is_neighbour:
-            return route._replace(upstream=0) if desired is None or route.next_hop in self._ended else None
+            last = route._replace(upstream=0) if route.is_parent else route
+            return last if desired is None or route.next_hop in self._ended else None
         if desired is not None:
             return None
         routes, trees = self._settled
@@ -415,7 +434,7 @@ class KernelTable:
         if desired is None or owner is None:
             return False
         if not retained[short_id].is_neighbour:
-            retained_neighbours = {route.next_hop for route in retained.values() if route.is_neighbour}
+            retained_neighbours = (route.next_hop for route in retained.values() if route.is_neighbour)
             return desired.kind is KernelPathKind.FAST or retained[short_id].next_hop not in retained_neighbours
         # Sleeve is established first, so a neighbour with a fastdp link is worth a short wait.
         has_fast_link = owner in self._addresses and self._link_counts[self._addresses[owner]] > 0

@@ -291,6 +291,7 @@ class NativeTable:
 
     def __init__(self, path: "NativePath") -> None:
         self._path = path
+        self._relayed = ffi.new("uint64_t[256]")
 
     def set_mac_owner(self, mac: bytes, owner: PeerName | None) -> None:
         if self._path.closed:
@@ -312,6 +313,17 @@ class NativeTable:
                 lib.table_add_peer(core, name, session, upstream or UNKNOWN, hold_down_until)
             lib.table_commit(core)
         return ()
+
+    def set_next_hop(self, peer: PeerRoute) -> bool:
+        if not self._path.closed:
+            lib.table_set_hop(
+                self._path.core, peer.name, self._find_session(None if peer.is_awaited else peer.forwarder)
+            )
+        return True
+
+    def take_relayed(self) -> list[PeerName]:
+        count = 0 if self._path.closed else lib.table_take_relayed(self._path.core, self._relayed, len(self._relayed))
+        return list(self._relayed[0:count])
 
     def set_flood_hops(self, source: PeerName, hops: Mapping[PeerName, Forwarder]) -> None:
         if self._path.closed:

@@ -109,7 +109,7 @@ INLINE int choose_direct(struct __sk_buff *skb, const struct context *context, c
 {
     if (LIKELY(!link->accept))
         return 0;
-    struct direct_traffic *traffic = &context->cpu->links[route->link % MAX_LINKS];
+    struct direct_traffic *traffic = get_direct_traffic(context, route->link);
     int directly = routable && suits_path(skb, packet, route, link);
     if (directly && context->cpu->now >= link->direct_until[packet->key.is_ipv6 & 1])
         traffic->missed += count_segments(skb), directly = 0;
@@ -227,7 +227,7 @@ INLINE int admit_direct(struct __sk_buff *skb, const struct context *context, st
     }
     packet->macs = join_macs(destination->mac, source->mac);
     record_received(packet, link, 1);
-    context->cpu->links[sender->route->link % MAX_LINKS].received += count_segments(skb);
+    get_direct_traffic(context, sender->route->link)->received += count_segments(skb);
     context->cpu->counts[DIRECT_IN]++;
     return 1;
 }

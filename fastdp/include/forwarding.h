@@ -7,7 +7,8 @@
 #define TREE_HOPS 256
 #define TREE_CONTINUATION 0x1000
 #define SLICE_HOPS 32
-#define MAX_LINKS 512
+#define MAX_LINKS 4096
+#define CPU_LINKS 512             // the first links have counters on each CPU; a per-CPU value has at most 32 KiB
 #define SECOND 1000000000ULL
 #define REFLECTION_WINDOW (SECOND / 2)
 #define ORIGIN_TTL 64             // the same as Weave Net's
@@ -45,9 +46,10 @@ struct config { __u32 ourself, previous, sleeve_ifindex, control_ifindex, vxlan_
 // An underlay address as in bpf_tunnel_key: IPv6, or IPv4 as a number followed by zeros.
 struct host { __u32 word[4]; };
 // The route to a peer; `Route` in fastdp/maps.py describes the fields. `flags` are those of bpf_skb_set_tunnel_key.
+// Only `report_relayed` uses `reported`.
 struct peer {
     struct host next_hop, local;
-    __u32 device, flags, unused;
+    __u32 device, flags, reported;
     __u8 kind, per_peer, leaf, is_neighbour;
     __u16 link, upstream;
 };
@@ -59,11 +61,13 @@ struct address { __u64 seen; __u16 peer, spare; __u32 port; };
 struct learned { __u8 mac[6]; __u16 peer; };
 // Frames are counted as on the wire, and bytes as seen here: the headers of a GSO frame count once.
 struct traffic { __u64 frames_out, bytes_out, frames_in, bytes_in; };
+// `missed` counts frames that could have been routed directly, had the path been proven.
+struct direct_traffic { __u64 sent, received, missed; };
 // The last frame's addresses and the decision for it, valid for the current jiffy (1 to 10 ms). `input` is the ingress
 // interface or, with `remote`, the VNI. `device` is the output interface, or 0 for the bridge.
 struct last_frame { __u64 tick, destination, source; struct host remote; __u32 input, device, link, spare; };
 // All per-CPU data in one value, so that a frame needs one look-up. The daemon reads `counts` and `links`.
-struct cpu { __u64 counts[32]; struct last_frame out, in; struct traffic links[MAX_LINKS]; };
+struct cpu { __u64 counts[32]; struct last_frame out, in; struct traffic links[CPU_LINKS]; };
 // The daemon's liveness: `alive` is when it last ran. `passwords` is a hash that only the next daemon reads.
 struct router { __u64 alive, passwords; __u8 name[6]; __u16 spare; };
 // A kernel probe after its Ethernet header. The zeros make it an invalid heartbeat, which other releases ignore.
@@ -82,6 +86,11 @@ struct map DATA("maps") remotes = { BPF_MAP_TYPE_LRU_HASH, 8, sizeof(struct addr
 struct map DATA("maps") locals = { BPF_MAP_TYPE_HASH, 8, sizeof(struct address), 16384, BPF_F_NO_PREALLOC };
 struct map DATA("maps") events = { BPF_MAP_TYPE_QUEUE, 0, sizeof(struct learned), 4096, 0 };
 struct map DATA("maps") cpus = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct cpu), 1, 0 };
+// The counters of the links from CPU_LINKS on, which all CPUs share. One value lets the daemon read them at once.
+struct shared_links { struct traffic links[MAX_LINKS]; struct direct_traffic direct[MAX_LINKS]; };
+struct map DATA("maps") shared_links = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct shared_links), 1, 0 };
+// The short ids of peers to which our frames have had no link. A sparse mesh dials them.
+struct map DATA("maps") relayed = { BPF_MAP_TYPE_QUEUE, 0, 4, 4096, 0 };
 // For each link whose path is too narrow for the bridge's MTU, the largest IP packet that it carries; otherwise 0.
 struct map DATA("maps") link_mtus = { BPF_MAP_TYPE_ARRAY, 4, sizeof(__u32), MAX_LINKS, 0 };
 
@@ -118,18 +127,49 @@ INLINE __u32 count_segments(const struct __sk_buff *skb)
     return length > headers ? (length - headers + size - 1) / size : 1;
 }
 
-INLINE void add_sent(struct cpu *cpu, __u32 link, __u32 frames, __u32 bytes)
+// Returns `index % size` for a power of two. The compiler would drop the mask, or the verifier miss the bound.
+INLINE __u64 bound_index(__u64 index, const __u64 size)
 {
-    struct traffic *traffic = &cpu->links[link % MAX_LINKS];
-    traffic->frames_out += frames;
-    traffic->bytes_out += bytes;
+    asm volatile("" : "+r"(index));
+    return index % size;
+}
+
+enum direction { SENT, RECEIVED };
+
+// Adds to a link's counters. `own` are this CPU's counters of the first links.
+INLINE void add_traffic(struct traffic *own, __u32 link, const enum direction direction, __u32 frames, __u32 bytes)
+{
+    __u32 zero = 0;
+    if (LIKELY(link < CPU_LINKS)) {
+        __u64 *counters = (__u64 *)&own[bound_index(link, CPU_LINKS)] + 2 * direction;
+        counters[0] += frames;
+        counters[1] += bytes;
+        return;
+    }
+    struct shared_links *shared = map_lookup(&shared_links, &zero);
+    if (shared) {
+        __u64 *counters = (__u64 *)&shared->links[bound_index(link, MAX_LINKS)] + 2 * direction;
+        __sync_fetch_and_add(&counters[0], frames);
+        __sync_fetch_and_add(&counters[1], bytes);
+    }
 }
 
 INLINE void count_received(const struct __sk_buff *skb, struct cpu *cpu, __u32 link)
 {
-    struct traffic *traffic = &cpu->links[link % MAX_LINKS];
-    traffic->frames_in += count_segments(skb);
-    traffic->bytes_in += skb->len;
+    add_traffic(cpu->links, link, RECEIVED, count_segments(skb), skb->len);
+}
+
+// Reports the peer of a frame that we captured, unless it has a link. That is repeated every 1,024 jiffies, and as soon as
+// the daemon has written the route.
+INLINE void report_relayed(const struct peer *route, __u32 peer)
+{
+    if (LIKELY(route->is_neighbour && !(route->upstream & RETAINED)))
+        return;
+    __u32 period = jiffies() >> 10 | 1U << 31;
+    if (route->reported != period) {
+        ((struct peer *)route)->reported = period;
+        map_push(&relayed, &peer, BPF_EXIST);
+    }
 }
 
 // Returns the size of a frame's IP packet on the wire; for a GSO frame, that of a full TCP or UDP segment.
@@ -246,7 +286,7 @@ INLINE int marks_flood(__u32 ttl)
 // Counts a frame that is sent over one link.
 INLINE void count_sent(struct __sk_buff *skb, struct cpu *cpu, __u32 link, __u32 counter)
 {
-    add_sent(cpu, link, count_segments(skb), skb->len);
+    add_traffic(cpu->links, link, SENT, count_segments(skb), skb->len);
     cpu->counts[counter]++;
 }
 

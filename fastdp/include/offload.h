@@ -115,14 +115,12 @@ struct flow {
 };
 // The packet that this CPU last sent along the full path, as it was before the bridge.
 struct trace { struct packet packet; __u32 tag, generation, mark, from_peer; };
-// `missed` counts frames that could have been routed directly, had the path been proven.
-struct direct_traffic { __u64 sent, received, missed; };
 // All per-CPU data. The daemon reads `counts` and `links`. `now` is the time at the first packet of jiffy `tick`.
 // `sample` identifies the packet that is on its way through a VXLAN device. `fresh` is too large for the stack.
 // `checked` is the number of the last revocation before `trace`.
 struct offload_cpu {
     __u64 counts[15], checked;
-    struct direct_traffic links[MAX_LINKS];
+    struct direct_traffic links[CPU_LINKS];
     __u64 tick, now, next_id, sample, sent_from;
     struct trace trace;
     struct flow fresh;
@@ -217,12 +215,20 @@ INLINE const struct link *find_link(__u32 short_id, const struct peer *route)
     return LIKELY(is_used) ? link : 0;
 }
 
+// Returns a link's counters of direct routing. CPUs that share them may lose a count.
+INLINE struct direct_traffic *get_direct_traffic(const struct context *context, __u32 link)
+{
+    __u32 zero = 0;
+    struct shared_links *shared = RARELY(link >= CPU_LINKS) ? map_lookup(&shared_links, &zero) : 0;
+    return shared ? &shared->direct[bound_index(link, MAX_LINKS)] : &context->cpu->links[bound_index(link, CPU_LINKS)];
+}
+
 // Counts a unicast frame in the counters of fastdp.bpf.c, whose programs do not see it.
 INLINE void count_frames_out(const struct peer *route, __u32 frames, __u32 bytes)
 {
     struct cpu *cpu = this_cpu();
     if (LIKELY(cpu)) {
-        add_sent(cpu, route->link, frames, bytes);
+        add_traffic(cpu->links, route->link, SENT, frames, bytes);
         cpu->counts[OUT_UNICAST]++;
     }
 }

@@ -413,7 +413,10 @@ class PerPeerDataPath(VxlanDataPath):
     def set_routes(self, peers: Sequence[PeerRoute]) -> Collection[PeerName]:
         self._follow_short_ids()
         for link in self.links():
-            link.link.set_hold_cause(HoldCause.MUST_RELAY if self._topology.broadcast(link.peer) else HoldCause.NONE)
+            # The bridge floods to every device, and an unlisted link must carry no floods.
+            is_unlisted = self._topology.unicast(link.peer) == link.peer != self._topology.upstream(link.peer)
+            must_relay = is_unlisted or self._topology.broadcast(link.peer)
+            link.link.set_hold_cause(HoldCause.MUST_RELAY if must_relay else HoldCause.NONE)
         forwarders = {peer.name: peer.forwarder for peer in peers if peer.forwarder is not None}
         for device in list(self._devices.values()):
             self._update_bridge_port(device, forwarders)

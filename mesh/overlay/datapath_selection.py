@@ -296,7 +296,7 @@ class DataPathConnection:
         best = choose_best(self.slots)
         if best is None:
             self._best = None
-            self._selection.on_changed()
+            self._selection.on_changed(self.remote)
             # Routes may use an established connection, which would lose their frames.
             if not self.is_spare or any(slot.established for slot in self.slots):
                 self.events.on_failed(OverlayError(f"no working forwarders to {self.label}"))
@@ -304,7 +304,7 @@ class DataPathConnection:
         slot = self.slots[best]
         if best != self._best:
             self._best = best
-            self._selection.on_changed()
+            self._selection.on_changed(self.remote)
             if isinstance(slot.forwarder, Standby):
                 slot.forwarder.on_selected()
         if slot.established and slot.name != self._logged_choice:
@@ -353,8 +353,8 @@ class DataPathSelection:
         # The other peers that are guests, and whether this one is.
         self.guests: Guests = {}
         self.is_guest = False
-        # Called when frames may have to take another route.
-        self.on_changed: Callable[[], None] = lambda: None
+        # Called when frames may have to take another route; with a peer, if only the link to that has changed.
+        self.on_changed: Callable[[PeerName | None], None] = lambda peer: None
 
     def features(self) -> Mapping[str, str]:
         features = {OVERLAYS_FEATURE: " ".join(self.paths)}
@@ -375,7 +375,7 @@ class DataPathSelection:
             connection.apply_guests()
 
     def on_routes_changed(self) -> None:
-        self.on_changed()
+        self.on_changed(None)
 
     def diagnostics(self) -> Mapping[str, object]:
         """Return the report's `OverlayDiagnostics`. Only its keys remain from Weave Net; see `DataPath.report`."""
@@ -384,12 +384,12 @@ class DataPathSelection:
     def register(self, connection: DataPathConnection) -> None:
         """Add a confirmed connection. It replaces an older one to the same peer, which is about to end."""
         self._connections[connection.remote] = connection
-        self.on_changed()
+        self.on_changed(connection.remote)
 
     def unregister(self, connection: DataPathConnection) -> None:
         if self._connections.get(connection.remote) is connection:
             del self._connections[connection.remote]
-            self.on_changed()
+            self.on_changed(connection.remote)
 
     def find_connection(self, hop: PeerName) -> DataPathConnection | None:
         return self._connections.get(hop)

@@ -285,9 +285,9 @@ class FrameRouter:
         self._read_kernel_macs = read_macs
         self._announcements.read_kernel_time = read_announcement_time
 
-    def rewrite_tables(self) -> None:
+    def rewrite_tables(self, peer: PeerName | None = None) -> None:
         if self.writer is not None:
-            self.writer.request_write()
+            self.writer.request_write(peer)
 
     def forget_peer_macs(self, peer: PeerName) -> None:
         self.macs.forget_peer(peer)

@@ -189,8 +189,8 @@ class KernelSink(FrameSink, Protocol):
         kernel last delivered the announcement with a key of `mesh.overlay.mac`, or None.
         """
 
-    def rewrite_tables(self) -> None:
-        """Write the routes again soon, since the kernel's table would decide differently now."""
+    def rewrite_tables(self, peer: PeerName | None = None) -> None:
+        """Write the routes again soon, since the kernel's table would decide differently now, as for a peer's link."""
 
     def forget_peer_macs(self, peer: PeerName) -> None:
         """Forget a peer's MAC addresses: the kernel forwards its frames alone from now on, and reports none."""
@@ -240,6 +240,17 @@ class ForwardingTable(Protocol):
 
     def set_flood_hops(self, source: PeerName, hops: Mapping[PeerName, Forwarder]) -> None:
         """Set the next hops for floods of `source`. The next `set_routes` may remove them."""
+
+
+@runtime_checkable
+class SparseTable(Protocol):
+    """A forwarding table that serves the unlisted links of a sparse mesh (`mesh.listing`)."""
+
+    def set_next_hop(self, peer: PeerRoute) -> bool:
+        """Change the next hop of a peer that is in no flood tree of ours. Return False if that needs `set_routes`."""
+
+    def take_relayed(self) -> Iterable[PeerName]:
+        """Return the peers to which captured frames have had no link since the last call."""
 
 
 @runtime_checkable

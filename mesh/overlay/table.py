@@ -25,6 +25,7 @@ from mesh.overlay.interfaces import (
     ForwardingTopology,
     KernelForwardingTable,
     PeerRoute,
+    SparseTable,
     UserSpaceForwardingTable,
 )
 
@@ -110,12 +111,32 @@ class TableWriter:
         self._flood_sources: dict[PeerName, None] = {}
         self._upstream: dict[PeerName, PeerName | None] = {}
         self._hold_downs: dict[PeerName, float] = {}
+        self._changed_links: set[PeerName] = set()
+        # While the mesh is sparse, this defers a call to the next turn of the event loop.
+        self.call_soon: Callable[[Callable[[], None]], object] | None = None
 
-    def request_write(self) -> None:
-        """Schedule a write, because routes or links have changed."""
-        if not self._pending:
+    def request_write(self, peer: PeerName | None = None) -> None:
+        """Schedule a write, because routes or links have changed, or only the link to one peer."""
+        if peer is not None and self.call_soon is not None and self._upstream.get(peer) not in (None, peer):
+            # Unlisted links come and go all the time, and writing thousands of routes is slow and paced.
+            if not self._changed_links:
+                self.call_soon(self._write_next_hops)
+            self._changed_links.add(peer)
+        elif not self._pending:
             self._pending = True
             self._later(self.write_routes)
+
+    def _write_next_hops(self) -> None:
+        names, self._changed_links = self._changed_links, set()
+        for name in names:
+            route = self._make_route(name)._replace(upstream=self._upstream.get(name))
+            is_unlisted = route.upstream not in (None, name)
+            if not (is_unlisted and isinstance(self.table, TableChain) and self.table.set_next_hop(route)):
+                self.request_write()
+
+    def _make_route(self, name: PeerName) -> PeerRoute:
+        forwarder = self._find_forwarder(self._topology.unicast(name))
+        return PeerRoute(name, forwarder, self._topology.upstream(name), 0.0, name in self._awaited)
 
     def ensure_flood_tree(self, source: PeerName) -> None:
         """Write the flood tree of a source that is flooding, unless the table has it."""
@@ -155,12 +176,7 @@ class TableWriter:
         self._pending = False
         topology = self._topology
         names = list(topology.names())
-        peers = [
-            PeerRoute(
-                name, self._find_forwarder(topology.unicast(name)), topology.upstream(name), 0.0, name in self._awaited
-            )
-            for name in names
-        ]
+        peers = list(map(self._make_route, names))
         direct = self.table.set_routes(self._apply_hold_downs(peers))
         for name in direct:
             self._hold_downs.pop(name, None)
@@ -195,6 +211,7 @@ class TableChain:
         self.tables = tables
         self._kernel_tables = [table for table in tables if isinstance(table, KernelForwardingTable)]
         self._user_tables = [table for table in tables if isinstance(table, UserSpaceForwardingTable)]
+        self._sparse_tables = [table for table in tables if isinstance(table, SparseTable)]
         self._ourself = ourself
         # For each source, the next hops that the kernel served when they were last written.
         self._kernel_hops: dict[PeerName, set[PeerName]] = {}
@@ -237,6 +254,13 @@ class TableChain:
             return  # `set_routes` has left our floods to the frame router.
         for user_table in self._user_tables:
             user_table.set_flood_hops(source, hops)
+
+    def set_next_hop(self, peer: PeerRoute) -> bool:
+        results = [table.set_next_hop(peer) for table in self._sparse_tables]
+        return sum(results) == len(self.tables)
+
+    def take_relayed(self) -> list[PeerName]:
+        return [name for table in self._sparse_tables for name in table.take_relayed()]
 
     def may_have_flooded(self, source: PeerName, hop: PeerName) -> bool:
         """Return whether the kernel may have sent a queued flood of this source to the neighbour."""

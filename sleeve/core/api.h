@@ -129,6 +129,9 @@ void table_begin(core *, uint32_t peers);
  * `hold_down_until`, in seconds of the monotonic clock. */
 void table_add_peer(core *, uint64_t peer, session *hop, uint64_t upstream, double hold_down_until);
 void table_commit(core *);
+void table_set_hop(core *, uint64_t peer, session *hop);
+/* Write up to `room` peers to which frames from the TAP have taken a relay since the last call. Returns their number. */
+uint32_t table_take_relayed(core *, uint64_t *peers, uint32_t room);
 void table_set_flood(core *, uint64_t source, session **hops, uint32_t count);
 void table_clear_flood(core *, uint64_t source);
 void table_set_mac(core *, const uint8_t *mac, uint64_t owner);

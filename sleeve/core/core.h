@@ -132,12 +132,13 @@ struct session {
 
 /* A peer. `hop`: the next hop of frames to it, NULL to ask Python. `flood`: the next hops of its floods, which are
  * complete if `flooding`. `upstream`: our parent in its broadcast tree. `link`: the session for its own datagrams.
- * `hold_down_until`: the time, in nanoseconds, before which its floods are dropped. */
+ * `hold_down_until`: the time, in nanoseconds, before which its floods are dropped.
+ * `relayed`: see `table_take_relayed`. */
 typedef struct {
     uint64_t name, upstream, hold_down_until;
     session *link, *hop, **flood;
     uint32_t flood_count;
-    bool used, known, flooding;
+    bool used, known, flooding, relayed;
 } peer_row;
 
 typedef struct {

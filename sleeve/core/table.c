@@ -129,6 +129,28 @@ void table_commit(core *c)
     free_peer_rows(old, old_mask);
 }
 
+void table_set_hop(core *c, uint64_t name, session *hop)
+{
+    pthread_rwlock_wrlock(&c->lock);
+    peer_row *row = peer_find(c, name);
+    if (row && row->known)
+        row->hop = hop;
+    pthread_rwlock_unlock(&c->lock);
+}
+
+uint32_t table_take_relayed(core *c, uint64_t *names, uint32_t room)
+{
+    tables *t = &c->table;
+    uint32_t count = 0;
+    for (uint32_t at = 0; t->peers && at <= t->peer_mask && count < room; at++) {
+        if (__atomic_load_n(&t->peers[at].relayed, __ATOMIC_RELAXED)) {
+            __atomic_store_n(&t->peers[at].relayed, false, __ATOMIC_RELAXED);
+            names[count++] = t->peers[at].name;
+        }
+    }
+    return count;
+}
+
 void table_set_flood(core *c, uint64_t source, session **hops, uint32_t hop_count)
 {
     session **copy = malloc((hop_count ? hop_count : 1) * sizeof *copy);

@@ -111,6 +111,8 @@ static bool forward_frame(tx *t, const gso_frame *gso)
             int df = hop && hop->has_remote ? choose_send_path(hop, gso->frame, gso->size, size) : -1;
             if (df < 0)
                 return false;
+            if (hop->peer != target->owner)
+                __atomic_store_n(&row->relayed, true, __ATOMIC_RELAXED);
             send_segments(t, gso, hop, target->owner, df);
             counter_add(c->counts, CORE_SENT, gso->count);
         }

@@ -35,7 +35,9 @@ def settle(path):
 
 def create_path(backend, short_ids):
     """Return a data path that has a link to ONE."""
-    topology = SimpleNamespace(ourself=US, short_id=short_ids.get, broadcast=lambda source: ())
+    topology = SimpleNamespace(
+        ourself=US, short_id=short_ids.get, unicast=lambda peer: None, broadcast=lambda source: ()
+    )
     path = per_peer.PerPeerDataPath(Mock(), topology, backend, port=6783, mtu=1376, problem="", log=logging.getLogger())
     path.attach(Mock())
     path.register(Mock(peer=ONE, route=route(ONE), port=6784))

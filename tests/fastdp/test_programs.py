@@ -12,8 +12,10 @@ import pytest
 from fastdp.codec import encode_packet, encode_probe_request, parse_probe_reply
 from fastdp.datapath import EbpfDataPath
 from fastdp.maps import (
+    CPU_LINKS,
     KEY,
     MAX_HOPS,
+    MAX_LINKS,
     ROUTER,
     FloodTree,
     KernelPathKind,
@@ -74,6 +76,16 @@ def test_traffic_is_counted_by_link(lab: Lab) -> None:
     assert len(lab.read_sent()) == 2
     assert read_link_counters(lab.kernel, 1) == LinkCounters(frames_in=2, bytes_in=120)
     assert read_link_counters(lab.kernel, 3) == LinkCounters(frames_out=2, bytes_out=120)
+
+
+def test_links_beyond_the_per_cpu_counters_have_their_own(lab: Lab) -> None:
+    hop = KernelRoute(KernelPathKind.FAST, pack_host("10.99.0.3"), pack_host("10.99.0.2"), lab.kernel.vxlan_ifindex)
+    lab.write("peers", THREE, hop._replace(link=MAX_LINKS - 1).pack())
+    lab.write("peers", ONE, hop._replace(next_hop=pack_host("10.99.0.1"), link=CPU_LINKS).pack())
+    lab.send("10.99.0.1", encode_packet(ONE, THREE, unicast("02aa00000300", "02aa00000100")))
+    assert len(lab.read_sent()) == 1
+    counted = {link: read_link_counters(lab.kernel, link) for link in (0, CPU_LINKS - 1, CPU_LINKS, MAX_LINKS - 1)}
+    assert list(counted.values()) == [(0, 0, 0, 0), (0, 0, 0, 0), (0, 0, 1, 60), (1, 60, 0, 0)]
 
 
 @pytest.mark.parametrize(

@@ -687,3 +687,26 @@ def test_short_ids_of_owners_are_written_only_while_the_mesh_is_sparse() -> None
     world.table = world.start()
     world.write(hops)
     assert short_ids.rows == {}
+
+
+def open_unlisted_link(world: World) -> PeerRoute:
+    """Let TWO, whose floods come through ONE, get a link of its own."""
+    links = {peer: world.table.admit_source(route(peer).next_hop, peer) for peer in (ONE, TWO)}
+    resolve = world.fast
+    world.table._resolve_link = lambda link: (peer := resolve(link)[0], through(peer)._replace(link=links[peer]))
+    parent = PeerRoute(ONE, world.links[ONE], ONE)
+    world.table.set_routes([parent, parent._replace(name=TWO)])
+    writes = world.maps["peers"].writes
+    assert world.table.set_next_hop(PeerRoute(TWO, world.links[TWO], ONE))
+    assert world.maps["peers"].writes == writes + 1 and world.peer(TWO) == route(TWO)._replace(link=links[TWO])
+    return parent
+
+
+def test_unlisted_link_is_retained_with_the_parent_of_its_floods(world: World) -> None:
+    parent = open_unlisted_link(world)
+    world.table.release_source(route(TWO).next_hop)
+    assert not world.table.set_next_hop(parent._replace(name=TWO))
+    for peers in ([parent, parent._replace(name=TWO)], [parent]):
+        assert world.table.set_routes(peers) == set()
+        retained = world.table.list_retained()[SHORTS[TWO]]
+        assert (retained.next_hop, retained.upstream) == (route(TWO).next_hop, world.peer(ONE).link)

@@ -110,6 +110,7 @@ class DataPaths:
         self._context = context
         self._service = service
         self._tap = tap
+        self._demand_poll: asyncio.TimerHandle | None = None
         # The configuration of the bridge that these data paths need. Those who repair it share this object.
         self.bridge_shape = bridge_shape
         # The functions that repair the data paths' kernel objects, for `BridgeWatch`.
@@ -132,7 +133,7 @@ class DataPaths:
         )
         self.frames: FrameRouter = self._build_frame_router()
         self.frames.on_demand = service.router.demands.on_relayed
-        service.router.listing.on_direct_changed = lambda name: self.frames.rewrite_tables()
+        service.router.listing.on_direct_changed = self.frames.rewrite_tables
         for path in paths:
             path.attach(self.frames)
             if isinstance(path, DatagramPort):
@@ -162,6 +163,7 @@ class DataPaths:
                 awaited=self._service.router.awaited,
             )
             self._selection.on_changed = chain.handovers.on_released = writer.request_write
+            self._service.router.density.observers.append(partial(self._follow_density, writer, chain))
         return FrameRouter(
             topology,
             self._tap,
@@ -177,6 +179,21 @@ class DataPaths:
             mtu=context.host.mtu,
             awaited=self._service.router.awaited,
         )
+
+    def _follow_density(self, writer: TableWriter, chain: TableChain) -> None:
+        """While the mesh is sparse, pass on the tables' reports of relayed frames."""
+        router, loop = self._service.router, self._context.loop
+
+        def poll() -> None:
+            self._demand_poll = loop.call_later(self._service.timing.demand_poll, poll)
+            for name in chain.take_relayed():
+                router.demands.on_relayed(name)
+
+        writer.call_soon = loop.call_soon if router.density.is_sparse else None
+        if router.density.is_sparse:
+            poll()
+        elif self._demand_poll is not None:
+            self._demand_poll.cancel()
 
     def negotiate_mtu(self, negotiation: MtuNegotiation) -> None:
         self._selection.mtu_negotiation = negotiation
@@ -231,6 +248,8 @@ class DataPaths:
 
     def close(self) -> None:
         """Close all sockets and the TAP port. The kernel continues to forward."""
+        if self._demand_poll is not None:
+            self._demand_poll.cancel()
         for path in reversed(self._paths):
             path.close()
         self._tap.close()

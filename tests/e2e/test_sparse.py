@@ -1,0 +1,185 @@
+"""Real routers in a mesh that is sparse above five peers, and in which each then lists about two links."""
+
+import contextlib
+import itertools
+import re
+import subprocess
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from lab.net import inside, load_factor, run
+from lab.releases import LATEST_RELEASE
+from lab.router import peer_name, wait_until
+from lab.traffic import ping
+from tests.clusters import Cluster, cluster, mesh_links, seen_links
+from tests.e2e.esp import NO_ESP
+from tests.e2e.fast_links import NO_BPF, containers, paths
+from tests.releases import require_release
+
+HOSTS = 6
+_INTERVAL_S = 0.01
+
+
+@pytest.fixture(autouse=True)
+def lower_threshold(monkeypatch) -> None:
+    monkeypatch.setenv("WEAVE_TEST_SPARSE_ABOVE", str(HOSTS - 1))
+
+
+def read_router(testbed: Cluster, number: int) -> dict:
+    return testbed.routers[number].report()["Router"]
+
+
+def await_sparse(testbed: Cluster) -> None:
+    """Wait until no router lists all its peers, and the topology has settled."""
+    seen = [None, time.monotonic()]
+
+    def has_settled() -> bool:
+        links = seen_links(read_router(testbed, 1))
+        if links != seen[0] or len(links) >= HOSTS * (HOSTS - 1):
+            seen[:] = links, time.monotonic()
+        return time.monotonic() - seen[1] > 3
+
+    wait_until("the mesh is sparse", has_settled, 90)
+    testbed.await_routes()
+
+
+def start_sparse(testbed: Cluster, password: str | None = None, without: tuple[str, ...] = ()) -> tuple[int, int]:
+    """Start the routers, and return two hosts that have no connection. Only the last host lacks those capabilities."""
+    for number in range(1, HOSTS + 1):
+        testbed.start(number, [1][: number - 1], password=password, without=without * (number == HOSTS))
+    await_sparse(testbed)
+    return min(set(range(1, HOSTS)) - testbed.neighbours(HOSTS)), HOSTS
+
+
+def is_direct(testbed: Cluster, one: int, other: int, path: str) -> bool:
+    def uses_link(near: int, far: int) -> bool:
+        kinds = {row["Peer"]: row["Kind"] for row in read_router(testbed, near)["Paths"]}
+        return kinds.get(peer_name(far)) == "direct" and paths(testbed, near).get(f"host{far}") == path
+
+    return uses_link(one, other) and uses_link(other, one)
+
+
+@contextlib.contextmanager
+def expect_no_loss(source: str, number: int) -> Iterator[None]:
+    """Ping a host's container a hundred times a second. No reply may be missing before the last, or arrive twice."""
+    command = inside(source, "ping", "-n", "-i", str(_INTERVAL_S), f"10.32.0.{number}")
+    lines: list[str] = []
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process, ThreadPoolExecutor() as pool:
+        reading = pool.submit(lines.extend, process.stdout)
+        try:
+            yield
+            replies = len(lines)
+            wait_until("replies still arrive", lambda: len(lines) > replies + 50, 20)
+        finally:
+            process.kill()
+        reading.result()
+    answered = sorted(map(int, re.findall(r"bytes from .* icmp_seq=(\d+)", "".join(lines))))
+    assert set(range(1, answered[-1])) - set(answered) == set()
+    assert len(answered) == len(set(answered))
+
+
+def count_relayed(testbed: Cluster) -> int:
+    reports = [read_router(testbed, number) for number in testbed.routers]
+    in_kernel = sum((report["Fastdp"] or {}).get("Counts", {}).get("relayed", 0) for report in reports)
+    return in_kernel + sum(report["Sleeve"]["Counts"].get("core-relayed", 0) for report in reports)
+
+
+@pytest.mark.parametrize(
+    ("has_fastdp", "password", "path"),
+    [(True, None, "fastdp"), (False, "secret", "sleeve"), (True, "secret", "sleeve" if NO_ESP else "fastdp")],
+    ids=["fastdp", "encrypted sleeve", "encrypted fastdp"],
+)
+def test_flow_becomes_direct_within_a_second_and_loses_nothing(has_fastdp, password, path) -> None:
+    with cluster(fastdp=has_fastdp) as testbed:
+        one, other = start_sparse(testbed, password)
+        attached, links = containers(testbed), seen_links(read_router(testbed, 1))
+        with expect_no_loss(attached[other], one):
+            wait_until("the flow is direct", lambda: is_direct(testbed, one, other, path), 30)
+            time.sleep(1)
+        # Each relay has counted both the request and the reply of a ping.
+        relayed_s = count_relayed(testbed) / (2 * (count_hops(links, one, other) - 1)) * _INTERVAL_S
+        print(f"relayed for {relayed_s:.2f} s")
+        assert 0 < relayed_s < load_factor()
+        assert seen_links(read_router(testbed, 1)) == links
+        assert (peer_name(one), peer_name(other), True) not in links
+
+
+def count_hops(links: frozenset[tuple[str, str, bool]], one: int, other: int) -> int:
+    reached, hops = {peer_name(one)}, 0
+    while peer_name(other) not in reached:
+        reached, hops = reached | {target for source, target, _ in links if source in reached}, hops + 1
+    return hops
+
+
+def test_unlisted_link_outlasts_its_routers_and_falls_back_to_relays() -> None:
+    with cluster(fastdp=True) as testbed:
+        one, other = start_sparse(testbed)
+        attached = containers(testbed)
+        with expect_no_loss(attached[one], other):
+            for kill in (False, True):
+                wait_until("the flow is direct", lambda: is_direct(testbed, one, other, "fastdp"), 30)
+                testbed.routers[other].stop(kill=kill)
+                time.sleep(4)
+                # The ARP request is a flood, which must still be accepted from its tree.
+                run(*inside(attached[other], "ip", "neigh", "flush", "dev", "ethwe"))
+                time.sleep(2)
+                testbed.start(other, [1])
+            wait_until("the flow is direct", lambda: is_direct(testbed, one, other, "fastdp"), 30)
+        await_sparse(testbed)
+        testbed.underlay.block(one, other)
+        wait_until("relays carry the flow", lambda: ping(attached[one], f"10.32.0.{other}", count=10), 30)
+
+
+def test_host_without_ebpf_uses_sleeve_on_unlisted_links() -> None:
+    with cluster(fastdp=True) as testbed:
+        one, other = start_sparse(testbed, without=NO_BPF)
+        attached = containers(testbed)
+        assert ping(attached[one], f"10.32.0.{other}", count=10)
+        wait_until("the flow is direct", lambda: is_direct(testbed, one, other, "sleeve"), 30)
+        for asker, owner in ((one, other), (other, one)):
+            run(*inside(attached[asker], "ip", "neigh", "flush", "dev", "ethwe"))
+            assert ping(attached[asker], f"10.32.0.{owner}", count=10)
+
+
+@pytest.mark.parametrize("password", [None, "secret"])
+def test_change_to_sparse_and_back_loses_no_packet(password) -> None:
+    with cluster(fastdp=True) as testbed, contextlib.ExitStack() as flows:
+        testbed.start_all(HOSTS - 1, password=password)
+        testbed.await_links(mesh_links(HOSTS - 1))
+        attached = containers(testbed)
+        testbed.await_routes()
+        for one, other in itertools.combinations((1, 2, 3), 2):
+            flows.enter_context(expect_no_loss(attached[one], other))
+        testbed.start(HOSTS, [1], password=password)
+        await_sparse(testbed)
+        for number in range(4, HOSTS + 1):
+            testbed.routers.pop(number).stop()
+        wait_until("the mesh is full", lambda: len(seen_links(read_router(testbed, 1))) == 6, 60)
+        testbed.await_routes()
+
+
+def test_mesh_is_sparse_only_while_no_host_runs_the_latest_release() -> None:
+    earlier = require_release(LATEST_RELEASE)
+    with cluster(fastdp=True) as testbed:
+        for number in range(1, HOSTS + 1):
+            testbed.start(number, [1][: number - 1], build=earlier if number <= 2 else None)
+        testbed.await_links(mesh_links(HOSTS))
+        attached = containers(testbed)
+        testbed.await_routes()
+
+        def replace(number: int, build) -> None:
+            testbed.routers[number].stop()
+            testbed.start(number, [3], build=build)
+
+        with expect_no_loss(attached[1], 2), expect_no_loss(attached[2], HOSTS):
+            replace(1, None)
+            testbed.await_links(mesh_links(HOSTS))
+            testbed.await_routes()
+            assert len(seen_links(read_router(testbed, 3))) == HOSTS * (HOSTS - 1)
+            replace(2, None)
+            await_sparse(testbed)
+            replace(2, earlier)
+            wait_until("the mesh is full", lambda: len(seen_links(read_router(testbed, 3))) == HOSTS * (HOSTS - 1), 60)
