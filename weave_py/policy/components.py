@@ -19,6 +19,7 @@ from weave_py.policy.controller import Controller
 from weave_py.policy.extension import UPDATE_MODEL, ExtensionFactory, NpcParts
 from weave_py.policy.flows.recorder import FlowRecorder
 from weave_py.policy.flows.requests import FlowRequests
+from weave_py.policy.guarded_node import GuardedNode
 from weave_py.policy.handlers import RequestHandlers
 from weave_py.policy.kernel.drops import JsonDenials
 from weave_py.policy.kernel.flows import list_tracked_flows
@@ -110,7 +111,7 @@ class Standby:
         self.daemon = Daemon(None, supervisor)
         self.metrics = NpcMetrics(self.daemon.metrics)
         self.controller = Controller(
-            Model(blocks_match_bridges=settings.blocks_match_bridges),
+            Model(blocks_match_bridges=settings.blocks_match_bridges, guard=settings.guard, node=settings.node_name),
             settings.node_name,
             Options(hook, settings.bridge, settings.closed_networks, settings.counts_flows),
             PolicyTable(),
@@ -166,6 +167,7 @@ def assemble(
     handlers.extensions += filter(None, (create(parts) for create in extensions))
     server = ControlServer(files.control_socket, handlers.answer, handlers.follow, log, cluster.publisher.serve_router)
     daemon.add(
+        GuardedNode(controller, client, log) if settings.hosts else None,
         PolicyRules(controller, node, names, log),
         *handlers.extensions,
         cluster,

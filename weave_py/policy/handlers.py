@@ -17,12 +17,13 @@ from weave_py.policy.explain.explanation import explain_query, format_lines
 from weave_py.policy.explain.listing import list_cluster_policies, name_cluster_policies
 from weave_py.policy.explain.namespace import NamespaceView, explain_in_namespace
 from weave_py.policy.explain.query import ExplainQuery, QueryError, parse_queries
-from weave_py.policy.explain.simulate import plan_accepts
+from weave_py.policy.explain.simulate import chain_accepts, plan_accepts
 from weave_py.policy.extension import Extension
 from weave_py.policy.flows.requests import FLOW_TOPICS, FlowRequests
 from weave_py.policy.kernel import bridge, flows
 from weave_py.policy.kernel.drops import DroppedConnection
 from weave_py.policy.model.cluster import Model
+from weave_py.policy.model.hosts import is_host
 from weave_py.policy.model.objects import Pod, pack_address
 from weave_py.policy.model.policy import NamePeer, Policy
 from weave_py.policy.model.traffic import Direction
@@ -336,7 +337,10 @@ class RequestHandlers:
         confirmed = {self._controller.node, *(pod.node for pod in pods)}.difference(nodes)
         is_denied = any(not verdict.restrict_to(node).allowed for node in confirmed)
         is_stale = query.source.is_stale or query.destination.is_stale or bool(self._controller.unlisted_kinds())
-        is_redirected = bool(service or query.unseen)
+        # A node's policies apply before DNAT.
+        is_redirected = bool(service or query.unseen) and not (
+            is_host(verdict.ingress.pod) and not verdict.ingress.allowed
+        )
         return {"unseen": unseen, "unconfirmed": is_stale or is_redirected or not is_denied} if unseen else {}
 
     def _describe_stale_model(self) -> list[str]:
@@ -361,19 +365,22 @@ class RequestHandlers:
         """Describe what the rules loaded on this node do with the connection."""
         local = [
             pod
-            for pod in map(model.owner, (connection.source, connection.destination))
+            for pod in (model.owner(connection.source), verdict.ingress.pod)
             if pod is not None and pod.node == self._controller.node
         ]
         if not (local or verdict.link_local):
             return "neither end is on this node"
         if differences := await self._list_differences():
             return f"the kernel's rules differ from the policies: {'; '.join(differences[:3])}"
-        if verdict.exemption is PolicyExemption.OWN_NODE and not verdict.egress.tiers:
+        planner, host = self._controller.planner, verdict.ingress.pod if is_host(verdict.ingress.pod) else None
+        chain = planner.hosts.find_class(host.name) if host and planner.hosts and not verdict.ingress.exemption else ""
+        if verdict.exemption is PolicyExemption.OWN_NODE and not (verdict.egress.tiers or chain):
             return "the rules do not apply between a node and its own pods"
         if connection.loopback and model.cluster_policies:
             return "the rules do not apply inside a pod"
-        to_node = verdict.exemption is PolicyExemption.OWN_NODE and verdict.ingress.pod is None
-        passes = plan_accepts(self._controller.planner.plan, connection, model.learned, to_node=to_node)
+        to_node = verdict.exemption is PolicyExemption.OWN_NODE and model.owner(connection.destination) is None
+        passes = plan_accepts(planner.plan, connection, model.learned, to_node=to_node)
+        passes = passes and (not chain or chain_accepts(planner.plan, chain, connection))
         if passes == verdict.allowed:
             return f"the loaded rules agree: {'accept' if passes else 'drop'}"
         if passes:
@@ -409,6 +416,8 @@ class RequestHandlers:
             if pod.node == self._controller.node:
                 for policy in model.policies_selecting(pod, audit=True):
                     targets.setdefault(policy.key, []).append(str(pod))
+        for policy in model.policies_guarding(model.find_host(model.node), audit=True):
+            targets.setdefault(policy.key, []).append(f"node:{model.node}")
         dropped = self._count_drops()
         denied: Counter[str] = Counter()
         for name, (packets, _bytes) in self._controller.table.counters().items():

@@ -6,7 +6,10 @@ from collections.abc import Mapping, Sequence
 from ipaddress import ip_address, ip_network
 
 from mesh.base.config import LIMITS
+from weave_py.policy.model.annotations import parse_port
+from weave_py.policy.model.hosts import Clients, HostGuard, make_node_guard
 from weave_py.policy.model.ranges import Network
+from weave_py.policy.model.traffic import PortRange
 from weave_py.policy.names.addresses import MAX_LIFETIME_S
 from weave_py.shared.arguments.fields import ExpectedError, Flag, FlagSet, one_of
 from weave_py.shared.arguments.parser import Other, Syntax, UsageError, scan_arguments
@@ -29,6 +32,13 @@ def _parse_addresses(text: str) -> frozenset[bytes]:
         return frozenset(ip_address(address).packed for address in text.replace(",", " ").split())
     except ValueError:
         raise ExpectedError("IP addresses, comma-separated") from None
+
+
+def _parse_ports(text: str) -> tuple[PortRange, ...]:
+    ports = list(map(parse_port, text.replace(",", " ").split()))
+    if None in ports:
+        raise ExpectedError("ports such as 22 or 8472/udp, comma-separated")
+    return tuple(filter(None, ports))
 
 
 def _parse_ttl(text: str) -> int:
@@ -77,6 +87,13 @@ class NpcSettings(FlagSet):
         default_text="$IPALLOC_RANGE or the routers' range, and $IPALLOC_RANGE6")
     blocks_match_bridges = Flag("--ipblocks-match-bridges", _parse_switch,
         "an ipBlock that admits a node also admits its address on the pods' network")
+    hosts = Flag("--hosts", _parse_switch, "let the NetworkPolicies of the namespace weave-hosts guard the nodes")
+    open_to_all = Flag("--open-to-everybody", _parse_ports, "with --hosts: ports that no policy closes", "ports",
+        default="6443")
+    open_to_underlay = Flag("--open-to-underlay", _parse_ports, "with --hosts: ports that policies close only to pods",
+        "ports", default="22")
+    open_to_nodes = Flag("--open-to-nodes", _parse_ports,
+        "with --hosts: ports that no policy closes to nodes and API servers", "ports", default="2379,2380,10250")
     dns_servers = Flag("--dns-servers", _parse_addresses,
         "DNS servers that rules with domain names trust, comma-separated", "addresses",
         default_text="the cluster's DNS and NodeLocal DNS")
@@ -109,6 +126,7 @@ class NpcSettings(FlagSet):
     enforce = True
     # The number of nodes above which the cluster is large, as its mesh is sparse.
     sparse_above = LIMITS.sparse_above
+    guard: HostGuard | None = None
     # Flags and variables of Weave Net that were given and have no effect.
     ignored: tuple[str, ...] = ()
 
@@ -158,8 +176,19 @@ def parse_settings(arguments: Sequence[str], environment: Mapping[str, str]) -> 
         raise UsageError("--standalone excludes --unknown=drop and EXPECT_NPC=0: remove them")
     if NpcSettings.cni_results in settings.texts and not settings.standalone:
         raise UsageError("--cni-results needs --standalone: remove it")
+    settings.guard = _make_guard(settings)
     settings.ignored = (*ignored, "IPTABLES_BACKEND") if environment.get("IPTABLES_BACKEND") else tuple(ignored)
     return settings
+
+
+def _make_guard(settings: NpcSettings) -> HostGuard | None:
+    ports = settings.open_to_all, settings.open_to_underlay, settings.open_to_nodes
+    if settings.hosts:
+        kept_open = dict(zip((Clients.ALL, Clients.UNDERLAY, Clients.NODES), ports, strict=True))
+        return make_node_guard(kept_open, has_router=not settings.standalone)
+    if given := [flag.name for flag in settings.texts if flag.name.startswith("--open-to-")]:
+        raise UsageError(f"{given[0]} needs --hosts: remove it")
+    return None
 
 
 def _read_ranges(environment: Mapping[str, str]) -> str:

@@ -15,6 +15,7 @@ therefore applies the receiver's class. The receiver admits another node to ever
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from functools import partial
+from ipaddress import ip_address
 
 from weave_py.policy.compiler import plan
 from weave_py.policy.compiler.base_chains import ACCEPT_DISCOVERY, OWN_ADDRESS, Options, make_group_base
@@ -83,7 +84,8 @@ class HostRules:
             self._classify_hosts([model.node] if is_joined else model.nodes)
         pods = [model.pods[key] for key in local_pods]
         host_ports = {PortRange(one.protocol, one.port, one.port) for pod in pods for one in pod.host_ports}
-        inputs = self._classes, self._policies.get(model.node), model.pod_networks, host_ports
+        api = model.api_servers, model.list_control_plane()
+        inputs = self._classes, self._policies.get(model.node), model.pod_networks, host_ports, api
         self.has_changed = False
         if has_new_policies or inputs != self._inputs:
             self._inputs = inputs
@@ -217,13 +219,21 @@ class HostRules:
     def _make_node_chains(self, forwarded_ports: tuple[PortRange, ...]) -> Iterator[Chain]:
         # The tunnel's packets are untracked, so each of them meets the rules up to that for its port.
         exempt = _when(plan.Established(), then=_ACCEPT), *self._accept_ports(Clients.ALL)
-        control = *self._accept_control_packets(), _when(plan.IpProtocol(ESP), then=_ACCEPT)
+        control = *self._accept_control_packets(), _when(plan.IpProtocol(ESP), then=_ACCEPT), *self._accept_api()
         yield from self._make_receiver_chains(exempt, control, forwarded_ports)
         yield from self._make_sender_chains(exempt, control)
         pods: list[Match] = [self._from_bridge, *(plan.FromNetwork(str(one)) for one in self._model.pod_networks)]
         from_pods = (_when(match, then=Goto(_FROM_PODS)) for match in pods)
         yield Chain(_BY_CLIENT, (*from_pods, *self._accept_ports(Clients.UNDERLAY)))
         yield Chain(_FROM_PODS, tuple(self._accept_ports(Clients.PODS)))
+
+    def _accept_api(self) -> Iterator[Rule]:
+        for address, port in sorted(self._model.api_servers):
+            to_server = plan.ToNetwork(str(ip_address(address))), plan.PortsIn((PortRange(Protocol.TCP, port, port),))
+            yield Rule(to_server, (_ACCEPT,), "API server")
+        for address in self._model.list_control_plane():
+            from_server = plan.FromNetwork(str(ip_address(address)))
+            yield from (replace(one, matches=(from_server, *one.matches)) for one in self._accept_ports(*Clients))
 
     def _make_receiver_chains(
         self, exempt: tuple[Rule, ...], control: tuple[Rule, ...], forwarded_ports: tuple[PortRange, ...]

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
+from ipaddress import ip_address
 
 from weave_py.policy.flows.counters import Sighting
 from weave_py.policy.flows.evaluation import Decision, PolicySet
@@ -14,9 +15,10 @@ from weave_py.policy.flows.timing import TIMING
 from weave_py.policy.flows.wire import MAX_DNS_NAMES, MAX_TEXT
 from weave_py.policy.flows.workloads import identify_workload
 from weave_py.policy.model.cluster import Model
+from weave_py.policy.model.hosts import HOSTS
 from weave_py.policy.model.objects import Pod, PodKey
 from weave_py.policy.model.traffic import Direction, Protocol
-from weave_py.policy.model.verdict import Ends, PolicyConnection
+from weave_py.policy.model.verdict import Ends, PolicyConnection, judge
 
 # The kernel keeps the time of a packet in ticks of up to 10 ms.
 _CLOCK_TOLERANCE_S = 0.02
@@ -136,16 +138,17 @@ class FlowAttribution:
         )
 
     def add_sighting(self, sighting: Sighting) -> None:
-        """Record a flow, unless it has no pod of this node at either end, or fits the kubelet's schedule."""
+        """Record a flow of a local pod or to a guarded node, unless it fits the kubelet's schedule."""
         source, destination = (self.owners.find_pod(address, sighting.at) for address in sighting[:2])
         is_outbound, is_inbound = (pod is not None and pod.node == self._node for pod in (source, destination))
         is_from_node = sighting.source in self.node_addresses
         # This node applies the rules of a remote pod after SNAT, and that pod's node never sees what they deny.
         is_masqueraded = is_from_node and sighting.denied and destination is not None and not is_inbound
-        if not (is_outbound or is_inbound or is_masqueraded):
+        host = None if destination else self._find_host(sighting)
+        if not (is_outbound or is_inbound or is_masqueraded or (host and self._is_judged_here(sighting, source, host))):
             return
         may_be_probes = False
-        if from_own_node := is_from_node and not is_masqueraded:
+        if from_own_node := is_from_node and not (is_masqueraded or host):
             if destination is None or sighting.denied or not (rest := self._subtract_probes(sighting, destination)):
                 return
             sighting = sighting._replace(source=self._find_bridge_address(sighting), packets=rest.packets)
@@ -153,19 +156,21 @@ class FlowAttribution:
             if may_be_probes and not is_movable(destination):
                 return
         names = tuple(self._find_names(sighting.destination)[:MAX_DNS_NAMES]) if is_outbound else ()
-        to_own_node = from_own_node or sighting.destination in self.node_addresses
+        to_own_node = from_own_node or (is_outbound and sighting.destination in self.node_addresses)
         key = FlowKey(
             self._identify_endpoint(source, sighting.source),
-            self._identify_endpoint(destination, sighting.destination),
+            FlowEndpoint(EndpointKind.NODE, HOSTS, host.name, address=sighting.destination)
+            if host
+            else self._identify_endpoint(destination, sighting.destination),
             4 if len(sighting.source) == 4 else 6,
             sighting.protocol,
             sighting.port,
             sighting.denied,
         )
-        decision = self._decide_flow(key, sighting, Ends(source, destination, names), to_own_node)
+        decision = self._decide_flow(key, sighting, Ends(source, destination, names, host), to_own_node)
         if key.denied and decision.allowed and names:
             # The lookup may have come after the packet.
-            decision = self._decide_flow(key, sighting, Ends(source, destination), to_own_node)
+            decision = self._decide_flow(key, sighting, Ends(source, destination, host=host), to_own_node)
             decision = decision._replace(rule=f"{decision.rule[: MAX_TEXT - len(_NOT_LEARNED)]}{_NOT_LEARNED}")
         if not key.denied and destination is not None and not is_inbound:
             # This node has let the packet go, and can only predict the verdict of the destination's node.
@@ -180,6 +185,26 @@ class FlowAttribution:
             self.history.add(record)
         elif decision.allowed:
             self._add_tracked_flow(record)
+
+    def _find_host(self, sighting: Sighting) -> Pod | None:
+        """Return the guarded node to which a flow goes. That is this one for the underlay's multicast, such as VRRP."""
+        model = self._policies.model
+        if not model.guard:
+            return None
+        is_received = sighting.source not in self.node_addresses and not model.in_pod_networks(sighting.source)
+        if is_received and ip_address(sighting.destination).is_multicast:
+            return model.find_host(self._node)
+        return model.find_host_at(sighting.destination)
+
+    def _is_judged_here(self, sighting: Sighting, source: Pod | None, host: Pod) -> bool:
+        """Whether a flow to a node is this node's to record. Within the cluster, the sender's node does that."""
+        model = self._policies.model
+        if sighting.denied:
+            return True
+        is_from_other_node = source or model.node_of(sighting.source) not in ("", self._node)
+        if is_from_other_node and model.node_of(sighting.destination):
+            return False
+        return not judge(model, PolicyConnection(*sighting[:4]), ends=Ends(source, None, host=host)).ingress.exemption
 
     def _subtract_probes(self, sighting: Sighting, pod: Pod) -> Surplus | None:
         """Take the kubelet's probes out of a sighting.
