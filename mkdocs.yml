@@ -65,6 +65,7 @@ nav:
       - Tutorial: docs/policy/tutorial.md
       - docs/policy/network-policy.md
       - docs/policy/cluster-policy.md
+      - docs/policy/nodes.md
       - docs/policy/egress-by-name.md
       - docs/policy/flows.md
       - HTTPPolicy (beta): docs/policy/http.md

@@ -89,6 +89,8 @@ CHANGED_VALUES: Object = {
         "dnsMinTtl": 600,
         "jsonDenialsPerSecond": 20,
         "ipBlocksMatchBridges": True,
+        "hosts": True,
+        "hostsKeepOpen": {"underlay": [2222, "51820/udp"], "nodes": []},
         "extraArgs": ["--unknown=drop"],
         "extraEnv": [{"name": "NOTE", "value": "n"}],
         "resources": {"limits": {"cpu": 2}},
@@ -245,6 +247,8 @@ def test_values_reach_the_settings_of_the_programs(changed: dict[tuple[str, str]
     policy = parse_settings(get_container(changed, "weave-npc")["args"], get_variables(changed, "weave-npc"))
     assert list(map(str, policy.closed_networks)) == ["10.64.0.0/16", "fd12:3456::/64"]
     assert (policy.counts_flows, len(policy.dns_servers), policy.dns_min_ttl) == (False, 2, 600)
+    kept_open = policy.open_to_all, policy.open_to_underlay, policy.open_to_nodes
+    assert policy.hosts and [[one.first for one in ports] for ports in kept_open] == [[6443], [2222, 51820], []]
     init = get_variables(changed, "weave-init")
     assert json.loads(init["WEAVE_ANNOTATION_SOURCES"]) == CHANGED_VALUES["antiSpoofing"]["annotationSources"]
     assert json.loads(init["WEAVE_RESERVED_ADDRESSES"]) == CHANGED_VALUES["ipam"]["reservedAddresses"]
@@ -418,6 +422,8 @@ def test_jobs_start_on_any_live_node_and_are_not_taken_for_routers(changed: dict
         ("directRouting=true", "directRouting", "'auto', 'routed', 'off'"),
         ("bgp.peers[0].address=192.0.2.1,bgp.peers[0].as=1", "bgp.peers", "bgp.enabled=true"),
         ("router.extraArgs={--flow-cache=off}", "router.extraArgs", "flowCache"),
+        ("networkPolicy.hosts=true,networkPolicy.enabled=false", "networkPolicy.hosts", "enabled=true"),
+        ("networkPolicy.hosts=true,router.extraArgs={--port=7000}", "everybody", "7000, 7000/udp, 7001/udp"),
         ("cni.binDir=bin", "cni/binDir", "^/"),
         ("updates.strategy=OnDelete,updates.overlap=true", "updates.strategy", "RollingUpdate"),
         ("router.extraArgs={--password=s3cret}", "router.extraArgs", "weave-passwd"),

@@ -22,6 +22,7 @@ def load_examples(page: str) -> list[dict[str, Any]]:
     [
         ("network-policy.md", ["db"]),
         ("cluster-policy.md", ["guardrails"]),
+        ("nodes.md", ["workers"]),
         ("egress-by-name.md", ["payments"]),
     ],
 )

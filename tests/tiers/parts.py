@@ -123,6 +123,7 @@ _PATTERNS = (
         _in("kubernetes", "tutorial node_clients pod_lifetime allowed_traffic"),
         "weave_py/policy",
     ),
+    ("cluster-nodes", _in("kubernetes", "node_policy"), "weave_py/policy"),
     ("cluster-routes", _in("kubernetes", "routes"), "weave_py/hosts/routes"),
     ("cluster-standalone", _in("kubernetes", "standalone"), "weave_py/policy"),
     ("cluster-http", _in("kubernetes", "http_policy*"), "weave_py/kubernetes/http_policy"),

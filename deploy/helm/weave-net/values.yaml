@@ -175,6 +175,13 @@ networkPolicy:
   # Pods see another node by its address on their network. true: an ipBlock that admits a node admits that address too,
   # and with it the clients of node ports that this node masquerades.
   ipBlocksMatchBridges: false
+  # Let the NetworkPolicies of the namespace weave-hosts guard the nodes (docs/policy/nodes.md).
+  hosts: false
+  # The ports that those policies cannot close, such as 22 or 51820/udp. The underlay is everybody except pods.
+  hostsKeepOpen:
+    everybody: [6443]
+    underlay: [22]
+    nodes: [2379, 2380, 10250]
   # The addresses of the DNS servers that rules with domain names trust (docs/policy/egress-by-name.md).
   # Empty: the cluster's DNS Service and NodeLocal DNS.
   dnsServers: []

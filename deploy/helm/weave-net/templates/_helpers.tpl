@@ -91,6 +91,12 @@ A variable at its default is left out, so that applying the manifest again keeps
 {{- if $policy.ipBlocksMatchBridges }}
 {{- $flags = append $flags "--ipblocks-match-bridges" }}
 {{- end }}
+{{- if $policy.hosts }}
+{{- $flags = append $flags "--hosts" }}
+{{- range $clients, $ports := $policy.hostsKeepOpen }}
+{{- $flags = append $flags (printf "--open-to-%s=%s" $clients (join "," $ports)) }}
+{{- end }}
+{{- end }}
 {{- with $policy.dnsServers }}
 {{- $flags = append $flags (print "--dns-servers=" (join "," .)) }}
 {{- end }}

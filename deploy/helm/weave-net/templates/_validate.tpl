@@ -55,6 +55,19 @@ check their own settings: a rollout stops at the first nodes that refuse one.
 {{- end }}
 {{- end }}
 {{- end }}
+{{- if .networkPolicy.hosts }}
+{{- if not .networkPolicy.enabled }}
+{{- fail "networkPolicy.hosts: nothing would guard the nodes; set networkPolicy.enabled=true" }}
+{{- end }}
+{{- with regexFind `\d+` (regexFind `--port[= ]\d+` (print .router.extraArgs .router.extraEnv)) }}
+{{- $ports := list . (print . "/udp") (print (add1 .) "/udp") }}
+{{- range $ports }}
+{{- if not (has . (toStrings (dig "hostsKeepOpen" "everybody" list $.Values.networkPolicy))) }}
+{{- fail (printf "networkPolicy.hostsKeepOpen.everybody: a policy could close the mesh's ports; add %s" (join ", " $ports)) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
 {{- if and .bgp.peers (not .bgp.enabled) }}
 {{- fail "bgp.peers: there would be no routes to announce; set bgp.enabled=true, or remove the peers" }}
 {{- end }}
