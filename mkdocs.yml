@@ -56,6 +56,7 @@ nav:
       - podman: docs/hosts/podman.md
       - Sites and NAT: docs/hosts/sites.md
       - Routing and BGP: docs/hosts/routing.md
+      - Access rules: docs/hosts/access.md
   - Kubernetes:
       - Install and uninstall: docs/kubernetes/install.md
       - Operate: docs/kubernetes/operating.md

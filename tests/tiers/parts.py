@@ -84,6 +84,7 @@ _PATTERNS = (
         "weave_py/cli weave_py/shared/config weave_py/hosts/docker weave_py/router/names examples/compose",
     ),
     ("routes", _in("e2e", "route_* exit_*") + _in("", "docs_routing"), "weave_py/hosts/routes weave_py/router/bridge"),
+    ("access", _in("e2e", "access*") + _below("hosts/access"), "weave_py/policy"),
     ("joining", _in("e2e", "join invitations first_mesh"), "weave_py/hosts/membership weave_py/hosts/invitations"),
     ("recovery", _in("e2e", "recovery lasting_mesh"), "weave_py/hosts/membership weave_py/shared/ipam mesh/peering"),
     (
