@@ -38,6 +38,9 @@ Content = TypeVar("Content")
 _MASK = (1 << 64) - 1
 # The maximum number of full states in one message, and the size beyond which the message is split.
 UPDATES_PER_MESSAGE, _SPLIT_BYTES = 32, MAX_MESSAGE_BYTES // 2
+# States are sent in bursts of about this size, at this interval in seconds. All pods of a large cluster at once would
+# stall the router, and exceed `Limits.unsent_bytes`.
+_BURST_BYTES, _BURST_INTERVAL_S = 2 << 20, 0.1
 # The number of peers whose requests can wait. Further ones send another request after the next digest.
 _MAX_DEFERRED = 64
 # If more peers differ at once, they get our digest instead of a request.
@@ -169,6 +172,9 @@ class Replica(Generic[Content]):
         self._answered_at: dict[PeerName, float] = {}
         self._deferred: dict[PeerName, list[Version] | None] = {}
         self._answer_later = CoalescedCall(incarnations.scheduler, 0.0, self._answer_deferred)
+        # The origins whose states are still to be sent to each peer, the longest waiting peer first.
+        self._unsent: dict[PeerName, set[PeerName]] = {}
+        self._next_burst = CoalescedCall(incarnations.scheduler, _BURST_INTERVAL_S, self._send_next_burst)
         self._next_request = CoalescedCall(incarnations.scheduler, 0.0, self._send_next_request)
         self._digest_delay = incarnations.timing.digest_delay
         self._next_digest = CoalescedCall(incarnations.scheduler, self._digest_delay, self._send_digest)
@@ -381,18 +387,30 @@ class Replica(Generic[Content]):
     def send_states(self, peer: PeerName, origins: Iterable[PeerName]) -> bool:
         """Send the full states that we hold of these origins. Return whether there were any."""
         updates = self._full_states(filter(None, map(self._versions.get, origins)))
+        size = 0
         for at in range(0, len(updates), UPDATES_PER_MESSAGE):
-            self._send_updates(peer, updates[at : at + UPDATES_PER_MESSAGE])
+            if size >= _BURST_BYTES:
+                self._unsent.setdefault(peer, set()).update(update.version.origin for update in updates[at:])
+                self._next_burst.request()
+                break
+            size += self._send_updates(peer, updates[at : at + UPDATES_PER_MESSAGE])
         return bool(updates)
 
-    def _send_updates(self, peer: PeerName, updates: list[Update[Content]]) -> None:
-        """Send states in messages that are small enough, since one beyond the mesh's limit ends the connection."""
+    def _send_next_burst(self) -> None:
+        peer = next(iter(self._unsent))
+        self.send_states(peer, self._unsent.pop(peer))
+        if self._unsent:
+            self._next_burst.request()
+
+    def _send_updates(self, peer: PeerName, updates: list[Update[Content]]) -> int:
+        """Send states in messages below the mesh's limit, which would end the connection. Return their size."""
         message = self._codec.encode(Updates(updates))
         if len(message) <= _SPLIT_BYTES:
             self._send_unicast(peer, message)
         elif half := len(updates) // 2:
             self._send_updates(peer, updates[:half])
             self._send_updates(peer, updates[half:])
+        return len(message)
 
     def _send_unicast(self, peer: PeerName, message: bytes) -> None:
         # Without a route, the next digest leads to another attempt.

@@ -266,6 +266,23 @@ def test_large_response_is_split(monkeypatch):
     assert sum(len(bindings_wire.BindingCodec().decode(1, message).updates) for message in sent) == 6
 
 
+def test_large_responses_are_sent_in_bursts_to_each_peer_in_turn(monkeypatch):
+    mesh = Mesh(monkeypatch, star(6))
+    mesh.change_all()
+    mesh.run(5)
+    monkeypatch.setattr(replication, "UPDATES_PER_MESSAGE", 2)
+    monkeypatch.setattr(replication, "_BURST_BYTES", 1)
+    replica, sent = mesh.hosts[1].bindings, []
+    monkeypatch.setattr(replica, "_send_unicast", lambda peer, message: sent.append((peer, message)))
+    for peer in (2, 3):
+        replica.on_unicast(PeerName(peer), b"\1\2")
+    assert len(sent) == 2
+    mesh.run(0.5)
+    assert [peer for peer, _ in sent] == [2, 3] * 3
+    updates = (one for _, message in sent[::2] for one in bindings_wire.BindingCodec().decode(1, message).updates)
+    assert sorted(update.version.origin for update in updates) == [1, 2, 3, 4, 5, 6]
+
+
 def test_digests_through_nat_pause_while_they_agree_and_resume_after_a_lost_update(monkeypatch):
     monkeypatch.setattr(NatTraversal, "crosses_nat", lambda self, name: True)
     mesh = Mesh(monkeypatch, chain(3))
