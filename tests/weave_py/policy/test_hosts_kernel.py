@@ -8,7 +8,7 @@ from ipaddress import ip_network
 
 import pytest
 
-from lab.net import run
+from lab.net import inside, run
 from tests.weave_py.policy.cases import Cluster
 from tests.weave_py.policy.guarded import SERVICE, allow, host_policy, in_namespace, make_cluster, packed, translating
 from tests.weave_py.policy.nodes_kernel import Node
@@ -20,6 +20,7 @@ from weave_py.policy.model.cluster import Model
 from weave_py.policy.model.hosts import HOSTS, JOINED
 from weave_py.policy.model.traffic import Direction, Protocol
 from weave_py.policy.model.verdict import ICMP, ICMP6, Ends, PolicyConnection, judge
+from weave_py.router.bridge.firewall.routing_rules import TUNNEL_MARK
 
 pytestmark = pytest.mark.release
 
@@ -28,6 +29,7 @@ N1, N2 = ("192.0.2.11", "2001:db8:f::11"), ("192.0.2.12", "2001:db8:f::12")
 BRIDGE1, BRIDGE2 = ("10.32.0.1", "fd00:32::1"), ("10.32.0.2", "fd00:32::2")
 OPS1, OPS2 = ("10.32.3.1", "fd00:32:3::1"), ("10.32.3.2", "fd00:32:3::2")
 SHOP1, SHOP2 = ("10.32.1.1", "fd00:32:1::1"), ("10.32.1.2", "fd00:32:1::2")
+DB = ("10.32.1.3", "fd00:32:1::3")
 OUTSIDE = ("203.0.113.9", "2001:db8::9")
 PODS = OPS1, OPS2, SHOP1, SHOP2
 BLOCKS = [{"ipBlock": {"cidr": cidr}} for cidr in ("203.0.113.0/24", "2001:db8::/64")]
@@ -54,6 +56,10 @@ ADMITTED = {
     "6784/UDP": (OUTSIDE, N2, *PODS),
     "68/UDP": (OUTSIDE, N2, *PODS),
 }
+# The router marks what comes from other hosts.
+_TUNNEL = f"""table bridge tunnel {{
+  chain input {{ type filter hook input priority 0; iifname mesh meta mark set {TUNNEL_MARK}; }}
+}}"""
 Pair = tuple[str, str]
 Case = tuple[Probe, bool]
 
@@ -142,6 +148,10 @@ def test_node_without_rules_reaches_only_ports_that_a_rule_opens(place: Site) ->
 def test_joined_host_judges_what_arrives_by_the_bridge(place: Site) -> None:
     cluster = make_cluster("n1", guard=JOINED)
     model = cluster.model
+    # A joined host closes the containers that no policy isolates, and the ports that it does not know.
+    for namespace in ("shop", "ops"):
+        cluster.apply("NetworkPolicy", host_policy("open", {}, namespace=namespace))
+    model.ports = {place.ports[pod[0]]: tuple(map(packed, pod)) for pod in (OPS1, SHOP1, DB)}
     storage = allow({"podSelector": {"matchLabels": {"role": "storage"}}}, 7000, 30080)
     to_host = policy.parse(host_policy("to-host", storage))
     rules = {Direction.INGRESS: tuple(replace(one, allows_ping=True) for one in to_host.rules[Direction.INGRESS])}
@@ -181,9 +191,11 @@ def routing_via_n1(place: Site) -> Iterator[None]:
         run("ip", "-n", namespace, "route", "add", destination, "via", gateway)
     for address in BRIDGE1:
         run("ip", "-n", place.hosts["n2"], "route", "replace", address, "dev", place.bridge)
+    run(*inside(place.hosts["n1"], "nft", "-f", "-"), stdin=_TUNNEL)
     try:
         yield
     finally:
+        run(*inside(place.hosts["n1"], "nft", "delete table bridge tunnel"))
         for namespace, destination, _ in routes:
             run("ip", "-n", namespace, "route", "del", destination)
         for address, gateway in zip(BRIDGE1, get_second_addresses(place), strict=True):
