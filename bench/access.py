@@ -18,13 +18,14 @@ import statistics
 import threading
 import time
 from collections.abc import Iterator
+from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 
 from bench.peers.estimates import estimate_ratio
 from bench.tables import Table, Value, report_tables
-from lab.net import inside, require_root, run
-from lab.router import socket_in
+from lab.net import require_root
+from lab.router import Router, socket_in, wait_until
 from mesh.base.names import PeerName
 from tests.e2e.access_mesh import AccessMesh, End, open_mesh
 from tests.e2e.host_keys import find_authority
@@ -131,16 +132,20 @@ def _time_stream(mesh: AccessMesh, source: End, destination: End) -> float:
         return read_time() - before
 
 
+def _caches_tcp(router: Router) -> bool:
+    return bool(router.report()["FlowCache"]["PreviousSysctls"])
+
+
 def _compare_streams(rounds: int, *, fastdp: bool) -> Iterator[list[Value]]:
     with open_mesh(2, fastdp=fastdp) as plain, open_mesh(2, fastdp=fastdp) as ruled:
         for mesh in plain, ruled:
             for number, name in (1, "app"), (2, "db"):
-                host = mesh.testbed.routers[number].host.namespace
-                run(*inside(host, "sysctl", "-w", "net.bridge.bridge-nf-call-iptables=0"))
                 mesh.attach(number, name)
         others = (f"allow container:app{number}@host1 -> * tcp:{number}" for number in range(1, _LINES))
         ruled.apply("\n".join((*others, "allow * -> * tcp:5001")))
         ruled.await_addresses()
+        for router in ruled.testbed.routers.values() if fastdp else ():
+            wait_until("TCP is cached", partial(_caches_tcp, router), 30)
         for kind, names in ("hosts", ("host1", "host2")), ("containers", ("app", "db")):
             times: dict[AccessMesh, list[float]] = {plain: [], ruled: []}
             for number in range(rounds):

@@ -24,6 +24,8 @@ from linux.netlink.rtnetlink.events import watch_peer_interfaces
 from linux.netlink.rtnetlink.neighbour import RTM_DELNEIGH
 from linux.netlink.session import Notification, Session
 from linux.nft.events import watch_tables
+from linux.nft.own_tables import POLICY
+from linux.nft.wire import NftError
 from mesh.base.notices import Notices
 from weave_py.router.bridge.host_model import HostModel
 from weave_py.router.daemon.core import CREATE_COMPONENTS, Core
@@ -62,7 +64,7 @@ def create_components(core: Core) -> Iterator[Component]:
     if kernel is not None:
         yield KernelBindings(core.bindings, kernel.offload, log)
     if kernel is not None and mode != "off":
-        yield FlowCache(mode, settings.bridge, core.host_model, kernel.offload, lambda: kernel.ports, log)
+        yield FlowCache(mode, settings.bridge, core.host_model, kernel.offload, lambda: kernel.ports, log, core.is_node)
     else:
         yield WithoutFlowCache(
             mode, settings.bridge, f"it needs fastdp with eBPF: {host.problem or '--no-fastdp'}", log
@@ -99,8 +101,9 @@ class FlowCache(Component):
         offload: Offload,
         list_vxlan_ports: Callable[[], Collection[int]],
         log: logging.Logger,
+        is_node: bool,
     ) -> None:
-        self._mode = mode
+        self._mode, self._is_node = mode, is_node
         self._bridge = bridge
         self._host = host
         self._offload = offload
@@ -185,8 +188,11 @@ class FlowCache(Component):
     def _reconcile(self) -> Obstacle | None:
         """Update the conntrack settings and the ports. Return why TCP is not cached. Blocks."""
         try:
+            if not (self._conntrack.may_write or self._is_node) and self._programs.ports:
+                # Access rules need conntrack, which must not cost the containers their cache.
+                self._conntrack.may_write = POLICY.exists()
             obstacle = self._conntrack.reconcile()
-        except HostError as error:
+        except (HostError, NftError) as error:
             obstacle = Obstacle(str(error), "correct that; the router tries again every ten seconds")
         # The kernel builds these notifications only while somebody listens.
         if self._deletions is None and obstacle is None and self._conntrack.is_tracked:

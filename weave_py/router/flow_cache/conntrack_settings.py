@@ -48,7 +48,7 @@ class ConntrackSettings:
     def __init__(self, bridge: str, log: logging.Logger, *, may_write: bool) -> None:
         self._bridge = bridge
         self._log = log
-        self._may_write = may_write
+        self.may_write = may_write
         # The previous values of the sysctls that this router or an earlier one has changed.
         self._saved: dict[str, str] = {}
         # Whether the IP hooks see the bridge's packets, and whether conntrack may.
@@ -90,7 +90,7 @@ class ConntrackSettings:
             return Obstacle(f"the kernel lacks {name}", f"load the module nf_conntrack, {_USE_OFF}")
         if value != "0":
             return None
-        if not self._may_write:
+        if not self.may_write:
             return Obstacle(f"conntrack sees bridged packets, and {name} is 0", _USE_ON)
         # The value is saved first, so that no change is ever without its previous value.
         self._save_values(host, bridge, {_LIBERAL: value})
