@@ -1,4 +1,4 @@
-"""Lists, changes and deletes the entries of the kernel's connection tracking (conntrack).
+"""Lists, creates, changes and deletes the entries of the kernel's connection tracking (conntrack).
 
 Source: linux/netfilter/nfnetlink_conntrack.h.
 """
@@ -29,7 +29,9 @@ _TCP_STATES = dict(
     enumerate(("SYN_SENT", "SYN_RECV", "ESTABLISHED", "FIN_WAIT", "CLOSE_WAIT", "LAST_ACK", "TIME_WAIT", "CLOSE"), 1)
 )
 _WINDOW_SCALE, _SACK_PERMITTED, _BE_LIBERAL = 0x01, 0x02, 0x08
-_CTA_STATUS_MASK, _IPS_SEEN_REPLY = 26, 0x02
+_CTA_STATUS_MASK, _IPS_SEEN_REPLY, _IPS_ASSURED, _IPS_CONFIRMED = 26, 0x02, 0x04, 0x08
+# The timeout is the kernel's default.
+_TCP_ESTABLISHED, _ESTABLISHED_TIMEOUT_S = 3, 5 * 24 * 3600
 _CTA_PROTO_NUM, _CTA_PROTO_SRC_PORT, _CTA_PROTO_DST_PORT = 1, 2, 3
 # The attributes that hold the source and the destination address, by family.
 _CTA_IP: dict[int, tuple[int, int]] = {socket.AF_INET: (1, 2), socket.AF_INET6: (3, 4)}
@@ -131,15 +133,21 @@ class Conntrack(Session):
 
     def has_entry(self, flow: FiveTuple) -> bool:
         """Return whether an entry of the default zone has this tuple for either direction."""
-        family = socket.AF_INET if len(flow.source) == 4 else socket.AF_INET6
-        addresses = codec.nested(_CTA_TUPLE_IP, *map(codec.attribute, _CTA_IP[family], flow[:2]))
-        ports = map(codec.be16, (_CTA_PROTO_SRC_PORT, _CTA_PROTO_DST_PORT), flow[2:4])
-        transport = codec.nested(_CTA_TUPLE_PROTO, codec.attribute(_CTA_PROTO_NUM, bytes((flow.protocol,))), *ports)
         try:
-            self.query(_CT_GET, codec.encode_nfgenmsg(family) + codec.nested(_CTA_TUPLE_ORIG, addresses, transport))
+            self.query(_CT_GET, codec.encode_nfgenmsg(_get_family(flow)) + _encode_tuple(_CTA_TUPLE_ORIG, flow))
         except FileNotFoundError:
             return False
         return True
+
+    def add_established(self, flow: FiveTuple) -> None:
+        """Create the entry of a TCP connection without NAT, unless it has one. No window is checked."""
+        reply = FiveTuple(flow.destination, flow.source, flow.destination_port, flow.source_port, flow.protocol)
+        request = codec.encode_nfgenmsg(_get_family(flow))
+        request += _encode_tuple(_CTA_TUPLE_ORIG, flow) + _encode_tuple(_CTA_TUPLE_REPLY, reply)
+        request += codec.be32(_CTA_STATUS, _IPS_SEEN_REPLY | _IPS_ASSURED | _IPS_CONFIRMED)
+        request += codec.be32(_CTA_TIMEOUT, _ESTABLISHED_TIMEOUT_S)
+        request += _encode_liberal(codec.attribute(_CTA_TCP_STATE, bytes((_TCP_ESTABLISHED,))))
+        self.try_execute(_CT_NEW, request, codec.NLM_F_CREATE | codec.NLM_F_EXCL, tolerate=errno.EEXIST)
 
     def delete_entry(self, entry: ConntrackEntry) -> bool:
         """Delete an entry; return whether it still existed."""
@@ -152,10 +160,7 @@ class Conntrack(Session):
 
     def make_liberal(self, entry: ConntrackEntry) -> None:
         """Make a TCP entry accept segments outside its windows, as one that was picked up in mid-stream does."""
-        # The attribute has the values of the flags, and their mask.
-        flags = (codec.attribute(kind, bytes((_BE_LIBERAL, _BE_LIBERAL))) for kind in _CTA_TCP_FLAGS)
-        change = codec.nested(_CTA_PROTOINFO, codec.nested(_CTA_PROTOINFO_TCP, *flags))
-        self.try_execute(_CT_NEW, entry.selector + change, tolerate=errno.ENOENT)
+        self.try_execute(_CT_NEW, entry.selector + _encode_liberal(), tolerate=errno.ENOENT)
 
     def delete_marked(self, mark: int) -> None:
         """Delete all entries with exactly this connection mark. The kernel scans its whole table."""
@@ -199,6 +204,24 @@ def parse_sources(message: bytes) -> tuple[bytes, bytes]:
     """Return the packed addresses of an entry's client, and of its server after DNAT."""
     size, reply = _ADDRESS_SIZES[message[0]], _SOURCE + message[_TUPLE_LENGTH]
     return message[_SOURCE : _SOURCE + size], message[reply : reply + size]
+
+
+def _get_family(flow: FiveTuple) -> int:
+    return socket.AF_INET if len(flow.source) == 4 else socket.AF_INET6
+
+
+def _encode_tuple(kind: int, flow: FiveTuple) -> bytes:
+    addresses = codec.nested(_CTA_TUPLE_IP, *map(codec.attribute, _CTA_IP[_get_family(flow)], flow[:2]))
+    ports = map(codec.be16, (_CTA_PROTO_SRC_PORT, _CTA_PROTO_DST_PORT), flow[2:4])
+    transport = codec.nested(_CTA_TUPLE_PROTO, codec.attribute(_CTA_PROTO_NUM, bytes((flow.protocol,))), *ports)
+    return codec.nested(kind, addresses, transport)
+
+
+def _encode_liberal(*others: bytes) -> bytes:
+    """Encode the TCP state of an entry that checks no window, with further attributes."""
+    # The attribute has the values of the flags, and their mask.
+    flags = (codec.attribute(kind, bytes((_BE_LIBERAL, _BE_LIBERAL))) for kind in _CTA_TCP_FLAGS)
+    return codec.nested(_CTA_PROTOINFO, codec.nested(_CTA_PROTOINFO_TCP, *flags, *others))
 
 
 def _encode_selector(family: int, attributes: Mapping[int, bytes]) -> bytes:

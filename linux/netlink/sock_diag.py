@@ -2,6 +2,7 @@
 
 import socket
 import struct
+from collections.abc import Iterator
 from ipaddress import ip_address
 
 from linux.netlink.session import Session
@@ -18,6 +19,9 @@ _LOOPBACK_INDEX = 1
 _INET_DIAG_MSG = struct.Struct("=xB62xII")
 # The local port and the send queue in that message.
 _LOCAL_PORT, _SEND_QUEUE = struct.Struct("!4xH"), struct.Struct("=60xI")
+# The local and the remote port, and the local and the remote address.
+_ENDS = struct.Struct("!4xHH16s16s")
+_IPV4_MAPPED = bytes(10) + b"\xff\xff"
 _SOCKET_ID_BYTES = 48
 _TCP_ESTABLISHED, _TCP_CLOSE, _TCP_CLOSE_WAIT, _TCP_LISTEN = 1, 7, 8, 10
 _UCRED = struct.Struct("=iII")
@@ -47,6 +51,13 @@ class SocketDiagnostics(Session):
         return {
             _LOCAL_PORT.unpack_from(reply)[0] for each in families for reply in self._dump_tcp(each, 1 << _TCP_LISTEN)
         }
+
+    def list_connections(self) -> Iterator[tuple[bytes, bytes, int, int]]:
+        """Yield the local and remote packed address, and the two ports, of each established TCP connection."""
+        for family, size in (socket.AF_INET, 4), (socket.AF_INET6, 16):
+            for port, remote_port, *addresses in map(_ENDS.unpack_from, self._dump_tcp(family, 1 << _TCP_ESTABLISHED)):
+                local, remote = (address[:size].removeprefix(_IPV4_MAPPED) for address in addresses)
+                yield local, remote, port, remote_port
 
     def _dump_tcp(self, family: int, states: int) -> list[bytes]:
         request = _REQUEST_HEAD.pack(family, socket.IPPROTO_TCP, 0, states)

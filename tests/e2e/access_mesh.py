@@ -28,6 +28,7 @@ from weave_py.hosts.access.explanation import explain_connection
 PORTS = ("tcp:22", "tcp:5432", "udp:514", "ping")
 _FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
 _ECHO_REQUESTS = {4: (socket.IPPROTO_ICMP, 8), 6: (socket.IPPROTO_ICMPV6, 128)}
+_BYPASS_NETFILTER = "net.bridge.bridge-nf-call-iptables=0", "net.bridge.bridge-nf-call-ip6tables=0"
 _client_ports = itertools.cycle(range(33000, 60000))
 
 
@@ -150,6 +151,9 @@ def open_mesh(count: int, *flags: str, fastdp: bool = False, is_chain: bool = Fa
         # Without ESP, which a kernel may lack, only trusted links use fastdp.
         flags += ("--trusted-subnets=0.0.0.0/0", "--keys-optional") * fastdp + ("--no-discovery",) * is_chain
         mesh = AccessMesh(testbed, (*flags, "--ipalloc-init=consensus=1"), is_chain)
+        for number in range(1, count + 1):
+            # This is so on a host without br_netfilter.
+            run(*inside(testbed.underlay.host(number).namespace, "sysctl", "-w", *_BYPASS_NETFILTER))
         mesh.start(1)
         mesh.expose(1)
         for number in range(2, count + 1):
@@ -230,20 +234,20 @@ class Stream:
     """An established TCP connection to a port of its own."""
 
     def __init__(self, stack: contextlib.ExitStack, client: End, server: End, port: int, dialled: str = "") -> None:
-        with socket_in(server.namespace) as listener:
-            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            listener.bind(("", port))
-            listener.listen()
-            self._client = stack.enter_context(socket_in(client.namespace))
-            self._client.settimeout(20)
-            host, _, dialled_port = (dialled or f"{server.addresses[0]}:{port}").partition(":")
-            self._client.connect((host, int(dialled_port)))
-            self._server = stack.enter_context(listener.accept()[0])
+        listener = stack.enter_context(socket_in(server.namespace))
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.bind(("", port))
+        listener.listen()
+        self._client = stack.enter_context(socket_in(client.namespace))
+        self._client.settimeout(20)
+        host, _, dialled_port = (dialled or f"{server.addresses[0]}:{port}").partition(":")
+        self._client.connect((host, int(dialled_port)))
+        self._server = stack.enter_context(listener.accept()[0])
 
     def list_working(self, timeout: float) -> list[bool]:
-        """Whether new bytes pass from the client, and from the server."""
+        """Whether new bytes pass from the server, and then from the client."""
         token, working = os.urandom(8), []
-        for sender, receiver in (self._client, self._server), (self._server, self._client):
+        for sender, receiver in (self._server, self._client), (self._client, self._server):
             received = b""
             with contextlib.suppress(ConnectionError):
                 sender.send(token)

@@ -121,7 +121,8 @@ def publish_port(mesh):
         run_ip(
             namespace, f"address add {subnet}.2/24 dev eth0", "link set eth0 up", f"route add default via {subnet}.1"
         )
-    targets = f"tcp dport 8080 dnat to 172.17.0.2:80; tcp dport 8081 dnat to {mesh.ends['web'].addresses[0]}:81"
+    web = mesh.ends["web"].addresses[0]
+    targets = f"tcp dport 8080 dnat to 172.17.0.2:80; tcp dport 8081 dnat to {web}:81; tcp dport 8082 dnat to {web}:82"
     chain = f"chain published {{ type nat hook prerouting priority -100; {targets}; }}"
     run(*inside(host, "nft", f"table ip docker {{ {chain}; }}"))
     run_ip(mesh.ends["web"].namespace, f"route replace default via {mesh.ends['host2'].addresses[0]}")
@@ -129,6 +130,7 @@ def publish_port(mesh):
     mesh.testbed.routers[2].weave("route", "offer", "192.168.7.0/24")
     mesh.testbed.routers[1].weave("route", "approve", "host2", "192.168.7.0/24")
     prepare_probes(printer)
+    mesh.apply("allow * -> *,192.168.7.0/24 *")
     return End("docker", docker, ("172.17.0.2",)), End("printer", printer, ("192.168.7.2",))
 
 
@@ -178,7 +180,7 @@ def test_removed_line_or_group_ends_its_connections_and_no_others(fastdp):
         }
         unjudged = [
             (printer, ends["host2"], 2001, "192.168.7.1:2001"),
-            (printer, ends["web"], 81, "192.168.7.1:8081"),
+            (printer, ends["web"], 82, "192.168.7.1:8082"),
             (ends["web"], printer, 2002),
             (ends["host2"], ends["db"], 2003),
             (ends["host2"], printer, 2004),
@@ -205,6 +207,24 @@ def test_removed_line_or_group_ends_its_connections_and_no_others(fastdp):
             del cases[line]
             apply_lines()
             expect_end(line)
+
+
+@pytest.mark.parametrize("fastdp", [True, False], ids=["fastdp", "sleeve"])
+def test_first_rules_tell_client_from_server_in_untracked_connections(fastdp):
+    with open_mesh(2, fastdp=fastdp) as mesh, contextlib.ExitStack() as stack:
+        app, db = mesh.attach(1, "app"), mesh.attach(2, "db")
+        allowed, denied = (Stream(stack, app, db, port) for port in (50051, 50052))
+        for _ in range(20):
+            assert allowed.works and denied.works
+        mesh.await_addresses()
+        mesh.apply("allow * -> * tcp:50051")
+        denied.await_end()
+        assert allowed.works
+        if fastdp:
+            report = mesh.testbed.routers[2].report
+            wait_until("conntrack tolerates the flow cache", lambda: report()["FlowCache"]["PreviousSysctls"], 30)
+            wait_until("TCP is cached", lambda: "tcp" in report()["FlowCache"]["Protocols"], 30)
+            assert allowed.works
 
 
 def test_apply_refuses_while_a_host_would_not_enforce():

@@ -23,7 +23,6 @@ class AddressWatch:
         self._table, self._ourself = core.bindings.table, core.router.ourself
         self.owners: dict[bytes, Owner] = {}
         self._stale = {address for host in self._table.hosts for address in self._table.full_state(host)}
-        # The guests with their addresses, as of the last update.
         self._guests: Mapping[PeerName, Collection[str]] = {}
         self._guest_addresses: dict[bytes, PeerName] = {}
         # The monotonic time at which each new router is settled, and then its incarnation.
@@ -57,15 +56,18 @@ class AddressWatch:
         self._stale.add(address)
         self._wake(0.0)
 
-    def update(self, guests: Mapping[PeerName, Collection[str]]) -> dict[bytes, Owner | None]:
-        """Update `owners`, and return the changes. A guest has exactly the given addresses."""
-        self._settle_hosts(time.monotonic())
+    def set_guests(self, guests: Mapping[PeerName, Collection[str]]) -> None:
+        """Give each guest exactly these addresses, whatever anybody claims."""
         if guests != self._guests:
             self._mark_stale(guests.keys() ^ self._guests.keys())
             self._stale.update(self._guest_addresses)
             self._guests = dict(guests)
             self._guest_addresses = {ip_address(text).packed: peer for peer in guests for text in guests[peer]}
             self._stale.update(self._guest_addresses)
+
+    def update(self) -> dict[bytes, Owner | None]:
+        """Update `owners`, and return the changes."""
+        self._settle_hosts(time.monotonic())
         stale, self._stale = self._stale, set()
         changes = {each: owner for each in stale if (owner := self._find_owner(each)) != self.owners.get(each)}
         for address, owner in changes.items():
@@ -97,8 +99,7 @@ class AddressWatch:
             return None
         if (guest := self._guest_addresses.get(address)) is not None:
             return Owner(guest)
-        hosts = (host for host in self._table.claims(address) if host not in self._guests)
-        claims = {host: describe_claim(self._core, address, host) for host in hosts}
+        claims = {host: describe_claim(self._core, address, host) for host in self._table.claims(address)}
         return choose_owner(self.owners.get(address), claims, self._ourself, self._is_settled)
 
 

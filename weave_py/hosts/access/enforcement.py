@@ -13,7 +13,6 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from linux.errors import HostError
-from linux.netlink.rtnetlink import Rtnetlink
 from linux.nft.own_tables import POLICY
 from linux.nft.wire import NftError
 from mesh.gossip.incarnations import Incarnations
@@ -21,9 +20,9 @@ from weave_py.hosts.access.address_watch import AddressWatch
 from weave_py.hosts.access.addresses import Owner
 from weave_py.hosts.access.section import Version
 from weave_py.hosts.access.survey import Drop
+from weave_py.hosts.access.tracking import begin_tracking, remove_rules
 from weave_py.hosts.membership.members.component import MemberList
 from weave_py.hosts.membership.stored import StoredText
-from weave_py.router.bridge.firewall.rules import remove_policy_rules
 from weave_py.router.daemon.core import Core
 from weave_py.shared.runtime.finding import Severity
 from weave_py.shared.runtime.problems import Problem, ProblemType
@@ -122,16 +121,16 @@ class Enforcement:
         """Follow a change of the rules or of the members."""
         if (wanted := (self._members.serial, version)) != self._wanted:
             self._core.router.hold_new_links(version.mode == "enforce")
+        self.addresses.set_guests(self._members.guests)
         # A revocation changes the members without a new document.
         self._wanted, self._sent = wanted, None
         self._reconciler.wake()
 
     async def load(self) -> None:
         """After a boot, write the stored rules before containers start. Else the previous router's are in force."""
-        with contextlib.suppress(NftError, OSError):
-            if await asyncio.to_thread(POLICY.exists):
-                self._core.router.hold_new_links(False)
-                return
+        if await asyncio.to_thread(_has_rules):
+            self._core.router.hold_new_links(False)
+            return
         self.addresses.forget_owners()
         # The reconciler reports the error, and tries again.
         with contextlib.suppress(HostError, OSError):
@@ -151,13 +150,13 @@ class Enforcement:
     async def _update(self) -> None:
         """Raises HostError, OSError."""
         serial, version = wanted = self._wanted
-        if changes := self.addresses.update(self._members.guests):
+        if changes := self.addresses.update():
             self.stored_addresses.wake(_STORE_DELAY_S + _STORE_DELAY_PER_ADDRESS_S * len(self.addresses.owners))
         if version.is_on:
             await self._update_npc(changes)
         elif self.in_force[1] != version.time:
             await self._stop_npc()
-            await asyncio.to_thread(_remove_rules, self._core.settings.bridge)
+            await asyncio.to_thread(remove_rules, self._core.settings.bridge)
             self._npc_fault.clear()
         self.in_force = serial, version.time
         if wanted == self._wanted:
@@ -183,6 +182,8 @@ class Enforcement:
 
     async def _start_npc(self) -> NpcProcess:
         core, pipe = self._core, asyncio.subprocess.PIPE
+        if not await asyncio.to_thread(_has_rules):
+            await asyncio.to_thread(begin_tracking, core.settings.bridge, core.settings.proc_path)
         command = sys.executable, "-P", "-m", f"{__package__}.npc", core.settings.bridge, str(core.router.ourself)
         # Ctrl-C in the router's terminal must not reach it.
         process = await asyncio.create_subprocess_exec(
@@ -197,9 +198,8 @@ class Enforcement:
             await npc.stop()
 
 
-def _remove_rules(bridge: str) -> None:
-    """Raises HostError, OSError."""
-    if remove_policy_rules():
-        with Rtnetlink() as host:
-            if link := host.get_link(bridge):
-                host.disable_netfilter(link.index)
+def _has_rules() -> bool:
+    """Whether the kernel has the table. Blocks. weave-npc reports it if nftables fails."""
+    with contextlib.suppress(NftError, OSError):
+        return POLICY.exists()
+    return False

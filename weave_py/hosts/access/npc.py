@@ -34,7 +34,7 @@ from weave_py.hosts.access.translation import Translator
 from weave_py.policy.compiler.base_chains import Options
 from weave_py.policy.compiler.plan import Hook
 from weave_py.policy.controller import Controller
-from weave_py.policy.kernel import bridge, ports
+from weave_py.policy.kernel import ports
 from weave_py.policy.kernel.drops import DroppedConnection
 from weave_py.policy.kernel.table import PolicyTable
 from weave_py.policy.kinds import KINDS
@@ -166,5 +166,4 @@ if __name__ == "__main__":
     with contextlib.suppress(OSError):
         Path("/proc/self/comm").write_text("weave-npc")
     limit_capabilities(CAP_NET_ADMIN)
-    bridge.load_br_netfilter()
     uvloop.run(_run(sys.argv[1], PeerName(int(sys.argv[2]))))
