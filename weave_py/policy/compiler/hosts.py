@@ -66,6 +66,8 @@ class HostRules:
         # The policies of each guarded host, and the name of each class's chain and counter.
         self._policies: dict[str, tuple[PolicyKey, ...]] = {}
         self._classes: dict[tuple[PolicyKey, ...], str] = {}
+        # The addresses of each node as of the last update.
+        self._addresses: dict[str, frozenset[bytes]] = {}
         self._inputs: object = None
         self._chains: list[Chain] = []
         self._counters: set[str] = set()
@@ -80,8 +82,8 @@ class HostRules:
     def update(self, dirty: DirtyKeys, local_pods: Iterable[PodKey]) -> None:
         model, is_joined = self._model, self._guard.is_joined
         has_new_policies = any(namespace == HOSTS for namespace, _ in dirty.policies)
-        if has_new_policies or dirty.nodes:
-            self._classify_hosts([model.node] if is_joined else model.nodes)
+        if changed := dirty.nodes.union(model.nodes if has_new_policies else ()):
+            self._classify_hosts(changed & {model.node} if is_joined else changed)
         pods = [model.pods[key] for key in local_pods]
         host_ports = {PortRange(one.protocol, one.port, one.port) for pod in pods for one in pod.host_ports}
         api = model.api_servers, model.list_control_plane()
@@ -95,8 +97,8 @@ class HostRules:
             target = self._editor.plan.sets[name]
             assert isinstance(target, plan.ElementSet)
             self._editor.replace_elements(target, {address for address in local if len(address) == size})
-        if (has_new_policies or dirty.nodes) and not is_joined:
-            self._map_nodes()
+        if not is_joined:
+            self._map_nodes(changed)
 
     def record_review(self, change: plan.Change) -> None:
         """Record the past peers of a joined host. No policy ends a node's connections."""
@@ -115,20 +117,22 @@ class HostRules:
 
     def _classify_hosts(self, names: Iterable[str]) -> None:
         model, allocator = self._model, NameAllocator()
-        selecting = {name: model.policies_guarding(model.find_host(name)) for name in names}
-        self._policies = {name: tuple(one.key for one in its) for name, its in selecting.items() if its}
+        for name in names:
+            self._policies.pop(name, None)
+            if policies := model.policies_guarding(model.find_host(name)):
+                self._policies[name] = tuple(policy.key for policy in policies)
         self._classes = {
             keys: f"hi-{allocator.allocate([[*key] for key in keys])}" for keys in sorted(set(self._policies.values()))
         }
 
-    def _map_nodes(self) -> None:
-        model = self._model
-        classes = {one: self.find_class(model.node_of(one)) for one in model.select_node_addresses(_ALL_NODES)}
-        for size, name in _CLASSES.items():
-            mapped = self._editor.plan.maps[name].chains
-            for address in {one for one in classes if len(one) == size}.union(mapped):
-                if (chain := classes.get(address) or None) != mapped.get(address):
-                    self._editor.map_key(name, address, chain)
+    def _map_nodes(self, names: Iterable[str]) -> None:
+        for name in names:
+            addresses = self._model.node_addresses(name)
+            for address in addresses.union(self._addresses.pop(name, ())):
+                chain = self.find_class(self._model.node_of(address))
+                self._editor.map_key(_CLASSES[len(address)], address, chain or None)
+            if addresses:
+                self._addresses[name] = addresses
 
     def _write_chains(self, forwarded_ports: tuple[PortRange, ...]) -> None:
         editor, counters = self._editor, set(self._classes.values())
