@@ -84,50 +84,58 @@ def podman(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Podman]:
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("CONTAINERS_STORAGE_CONF", f"{found.directory}/storage.conf")
             made.start(1, [], "--socket", str(made.directory / "h1/weaver.sock"))
-        plugins, networks = found.directory / "plugins", found.directory / "net.d"
-        plugins.mkdir()
-        networks.mkdir()
-        for plugin in PLUGINS.iterdir():
-            (plugins / plugin.name).symlink_to(plugin)
-        # A container that ends is cleaned up by a process of its own, which has no variables of ours.
-        here = made.directory / "h1"
-        for name in ("weave-net", "weave-portmap"):
-            (found.directory / name).symlink_to(CNI_SHIM)
-            (plugins / name).write_text(
-                f"#!/bin/sh\nexport WEAVE_CNI_SOCKET={here}/weaver.sock WEAVE_CNI_SPOOL={here}/cni\n"
-                f"exec {found.directory}/{name}\n"
-            )
-            (plugins / name).chmod(0o755)
-        (networks / "10-weave.conflist").write_text(render_configuration(True))
-        cni = f'network_backend = "cni"\nnetwork_config_dir = "{networks}"\ncni_plugin_dirs = ["{plugins}"]\n'
-        # netavark's plugin finds the router by variables, too.
-        own = install_driver(found.directory / "netavark")
-        own.write_text(
-            f"#!/bin/sh\nexport WEAVE_CNI_SOCKET={here}/weaver.sock WEAVE_CNI_SPOOL={here}/cni\n"
-            f"{own.read_text().partition(chr(10))[2]}"
-        )
-        netavark = f'network_config_dir = "{networks}"\nnetavark_plugin_dirs = ["{own.parent}"]\n'
-        conmon = shutil.which("conmon", path=_PROGRAMS)
-        (found.directory / "containers.conf").write_text(
-            f'[containers]\ndefault_ulimits = ["nofile=1024:1024", "nproc=1024:1024"]\nseccomp_profile = "unconfined"\n'
-            f'[engine]\nruntime = "runc"\nevents_logger = "file"\nconmon_path = ["{conmon}"]\n'
-            f'helper_binaries_dir = ["{_RELEASE}/bin", "/usr/lib/podman"]\n'
-            f"[network]\n{cni if found.knows_cni else netavark}"
-        )
-        policy = found.directory / ".config/containers/policy.json"
-        policy.parent.mkdir(parents=True)
-        policy.write_text('{"default": [{"type": "insecureAcceptAnything"}]}')
-        (found.directory / "storage.conf").write_text(
-            f'[storage]\ndriver = "vfs"\nrunroot = "{found.directory}/run"\ngraphroot = "{found.directory}/graph"\n'
-        )
-        image = found.directory / "pause.tar"
-        image.write_bytes(pause_image(found.directory))
-        found("load", "-q", "-i", str(image))
-        try:
+        with configure_podman(found):
             yield found
-        finally:
-            with contextlib.suppress(Exception):
-                found("rm", "-a", "-f", "-t", "1")
+
+
+@contextlib.contextmanager
+def configure_podman(found: Podman) -> Iterator[None]:
+    """Give podman its files and an image. The router of host 1 must listen on its `weaver.sock`."""
+    made = found.made
+    plugins, networks = found.directory / "plugins", found.directory / "net.d"
+    plugins.mkdir()
+    networks.mkdir()
+    for plugin in PLUGINS.iterdir():
+        (plugins / plugin.name).symlink_to(plugin)
+    # A container that ends is cleaned up by a process of its own, which has no variables of ours.
+    here = made.directory / "h1"
+    for name in ("weave-net", "weave-portmap"):
+        (found.directory / name).symlink_to(CNI_SHIM)
+        (plugins / name).write_text(
+            f"#!/bin/sh\nexport WEAVE_CNI_SOCKET={here}/weaver.sock WEAVE_CNI_SPOOL={here}/cni\n"
+            f"exec {found.directory}/{name}\n"
+        )
+        (plugins / name).chmod(0o755)
+    (networks / "10-weave.conflist").write_text(render_configuration(True))
+    cni = f'network_backend = "cni"\nnetwork_config_dir = "{networks}"\ncni_plugin_dirs = ["{plugins}"]\n'
+    # netavark's plugin finds the router by variables, too.
+    own = install_driver(found.directory / "netavark")
+    own.write_text(
+        f"#!/bin/sh\nexport WEAVE_CNI_SOCKET={here}/weaver.sock WEAVE_CNI_SPOOL={here}/cni\n"
+        f"{own.read_text().partition(chr(10))[2]}"
+    )
+    netavark = f'network_config_dir = "{networks}"\nnetavark_plugin_dirs = ["{own.parent}"]\n'
+    conmon = shutil.which("conmon", path=_PROGRAMS)
+    (found.directory / "containers.conf").write_text(
+        f'[containers]\ndefault_ulimits = ["nofile=1024:1024", "nproc=1024:1024"]\nseccomp_profile = "unconfined"\n'
+        f'[engine]\nruntime = "runc"\nevents_logger = "file"\nconmon_path = ["{conmon}"]\n'
+        f'helper_binaries_dir = ["{_RELEASE}/bin", "/usr/lib/podman"]\n'
+        f"[network]\n{cni if found.knows_cni else netavark}"
+    )
+    policy = found.directory / ".config/containers/policy.json"
+    policy.parent.mkdir(parents=True)
+    policy.write_text('{"default": [{"type": "insecureAcceptAnything"}]}')
+    (found.directory / "storage.conf").write_text(
+        f'[storage]\ndriver = "vfs"\nrunroot = "{found.directory}/run"\ngraphroot = "{found.directory}/graph"\n'
+    )
+    image = found.directory / "pause.tar"
+    image.write_bytes(pause_image(found.directory))
+    found("load", "-q", "-i", str(image))
+    try:
+        yield
+    finally:
+        with contextlib.suppress(Exception):
+            found("rm", "-a", "-f", "-t", "1")
 
 
 def test_started_containers_can_be_attached(podman: Podman) -> None:

@@ -29,7 +29,8 @@ PORTS = ("tcp:22", "tcp:5432", "udp:514", "ping")
 _FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
 _ECHO_REQUESTS = {4: (socket.IPPROTO_ICMP, 8), 6: (socket.IPPROTO_ICMPV6, 128)}
 _BYPASS_NETFILTER = "net.bridge.bridge-nf-call-iptables=0", "net.bridge.bridge-nf-call-ip6tables=0"
-_client_ports = itertools.cycle(range(33000, 60000))
+# The kernel gives out none of these.
+_client_ports = itertools.cycle(range(10000, 32000))
 
 
 class End(NamedTuple):
@@ -265,12 +266,12 @@ class Stream:
 
 
 @contextlib.contextmanager
-def flood(source: End, address: str, port: int) -> Iterator[None]:
-    """Send some hundred SYNs a second, each of a new connection."""
+def flood(source: End, address: str, port: int, pause: float = 0.003) -> Iterator[None]:
+    """Send SYNs, each of a new connection."""
     is_over = threading.Event()
 
     def send_segments() -> None:
-        while not is_over.wait(0.003):
+        while not is_over.wait(pause):
             with socket.socket() as sock:
                 sock.setblocking(False)
                 sock.connect_ex((address, port))

@@ -56,7 +56,11 @@ def test_event_loop_of_a_joined_host_never_waits(guard: Path) -> None:
         run_ok(hub, "ip route add 10.99.0.0/16 via 192.168.1.1 && nft add table inet other")
         run_ok(hub, "weave connect 192.168.1.12 && weave forget 192.168.1.12")
         run_ok(hub, "weave expose net:10.40.0.0/24 && weave hide net:10.40.0.0/24")
+        run_ok(hub, "echo 'allow * -> * *' | weave access apply -")
         for command in (
+            "access",
+            "access drops",
+            "access explain laptop hub:22",
             "status",
             "status mesh",
             "status dns",

@@ -59,6 +59,8 @@ class AccessRules(Component):
         self._survey = Survey(core.router.ourself, {STATUS: self._read_status, DROPS: self._list_drops})
         self._survey.may_ask = self._may_ask
         self._enforcement: Enforcement | None = None
+        self._owners_text = ""
+        self._stored_owners = StoredText(core, "access-addresses", self._restore_owners, self._encode_owners)
         self._has_had_rules = asyncio.Event()
         self._members.mergers[SECTION] = merge_sections
 
@@ -67,6 +69,12 @@ class AccessRules(Component):
 
     def _encode(self) -> str:
         return json.dumps(self._version._asdict()) if self._version.time else ""
+
+    def _restore_owners(self, text: str) -> None:
+        self._owners_text = text
+
+    def _encode_owners(self) -> str:
+        return self._enforcement.addresses.encode() if self._enforcement else self._owners_text
 
     # --- life cycle ---
 
@@ -83,23 +91,18 @@ class AccessRules(Component):
         return {
             "access": self._enforce,
             "access-rules": self._stored.run,
-            "access-addresses": self._store_addresses,
+            "access-addresses": self._stored_owners.run,
             "access-queries": self._survey.answer_queries,
         }
 
     async def _enforce(self) -> None:
-        await (await self._await_enforcement()).run()
-
-    async def _store_addresses(self) -> None:
-        await (await self._await_enforcement()).stored_addresses.run()
-
-    async def _await_enforcement(self) -> "Enforcement":
         await self._has_had_rules.wait()
         assert self._enforcement is not None
-        return self._enforcement
+        await self._enforcement.run()
 
     async def stop(self) -> None:
         await self._stored.stop()
+        await self._stored_owners.stop()
         if self._enforcement is not None:
             await self._enforcement.stop()
 
@@ -115,7 +118,10 @@ class AccessRules(Component):
         if self._enforcement is None and self._version.time and not self._core.is_node:
             from weave_py.hosts.access.enforcement import Enforcement
 
-            self._enforcement = Enforcement(self._core, self._members, self._channel.incarnations, self._list_routed)
+            self._enforcement = Enforcement(
+                self._core, self._members, self._channel.incarnations, self._list_routed, self._stored_owners.wake
+            )
+            self._enforcement.addresses.restore(self._owners_text)
             self._has_had_rules.set()
         if self._enforcement is not None:
             self._enforcement.request(self._version)

@@ -22,7 +22,6 @@ from weave_py.hosts.access.section import Version
 from weave_py.hosts.access.survey import Drop
 from weave_py.hosts.access.tracking import begin_tracking, remove_rules
 from weave_py.hosts.membership.members.component import MemberList
-from weave_py.hosts.membership.stored import StoredText
 from weave_py.router.daemon.core import Core
 from weave_py.shared.runtime.finding import Severity
 from weave_py.shared.runtime.problems import Problem, ProblemType
@@ -93,10 +92,18 @@ class NpcProcess:
 
 
 class Enforcement:
-    """Keeps the kernel in step with the rules, the members and their addresses."""
+    """Keeps the kernel in step with the rules, the members and their addresses.
+
+    `store_owners` requests that `addresses` be stored, after a delay in seconds.
+    """
 
     def __init__(
-        self, core: Core, members: MemberList, incarnations: Incarnations, list_routed: Callable[[], list[str]]
+        self,
+        core: Core,
+        members: MemberList,
+        incarnations: Incarnations,
+        list_routed: Callable[[], list[str]],
+        store_owners: Callable[[float], None],
     ) -> None:
         self._core, self._members, self._list_routed = core, members, list_routed
         self._reconciler = Reconciler(
@@ -104,7 +111,7 @@ class Enforcement:
         )
         self.run = self._reconciler.run
         self.addresses = AddressWatch(core, incarnations, self._reconciler.wake)
-        self.stored_addresses = StoredText(core, "access-addresses", self.addresses.restore, self.addresses.encode)
+        self._store_owners = store_owners
         self._npc: NpcProcess | None = None
         self._npc_fault = Problem(_NOT_ENFORCED, core.log, "weave-npc")
         # The serial number of the document, and the rules: as they should be, and as weave-npc has them.
@@ -136,10 +143,6 @@ class Enforcement:
         with contextlib.suppress(HostError, OSError):
             await self._update()
 
-    async def stop(self) -> None:
-        await self.stored_addresses.stop()
-        await self._stop_npc()
-
     async def list_drops(self) -> list[Drop]:
         # The next weave-npc begins without any.
         with contextlib.suppress(OSError):
@@ -151,11 +154,11 @@ class Enforcement:
         """Raises HostError, OSError."""
         serial, version = wanted = self._wanted
         if changes := self.addresses.update():
-            self.stored_addresses.wake(_STORE_DELAY_S + _STORE_DELAY_PER_ADDRESS_S * len(self.addresses.owners))
+            self._store_owners(_STORE_DELAY_S + _STORE_DELAY_PER_ADDRESS_S * len(self.addresses.owners))
         if version.is_on:
             await self._update_npc(changes)
         elif self.in_force[1] != version.time:
-            await self._stop_npc()
+            await self.stop()
             await asyncio.to_thread(remove_rules, self._core.settings.bridge)
             self._npc_fault.clear()
         self.in_force = serial, version.time
@@ -174,7 +177,7 @@ class Enforcement:
         try:
             response = await self._npc.ask(request)
         except BaseException:
-            await self._stop_npc()
+            await self.stop()
             raise
         self._npc_fault.set_error(response["fault"])
         if not response["committed"]:
@@ -192,7 +195,8 @@ class Enforcement:
         core.log.info("Started weave-npc for the access rules, as process %d", process.pid)
         return NpcProcess(process, self._reconciler.wake, core.log)
 
-    async def _stop_npc(self) -> None:
+    async def stop(self) -> None:
+        """End weave-npc. Its rules stay."""
         npc, self._npc = self._npc, None
         if npc is not None:
             await npc.stop()

@@ -1,5 +1,8 @@
 """`weave rename`: gives a host another name. Its key, peer name and addresses stay."""
 
+import json
+import re
+
 from mesh.base.names import format_peer_name
 from weave_py.hosts.membership.host import report_errors
 from weave_py.hosts.membership.mesh_authority import (
@@ -26,6 +29,8 @@ def rename_host(old_name: str, new_name: str) -> int:
             authority.save()
         report, lagging = await_document()
     print(f"{old} is now called {new}.")
+    if old in re.findall(r"[a-z0-9]+(?:-+[a-z0-9]+)*", json.loads(call_router("GET", "/access"))["Text"].lower()):
+        print(f"The access rules still say {old}: change their file, and run 'weave access apply'.")
     reached = {report["Router"]["Name"], *(peer["Name"] for peer in report["Agreement"]["Peers"])}
     if reached.isdisjoint(format_peer_name(each.name) for each in authority.list_valid() if each.label == new):
         print("It takes that name when it connects.")
