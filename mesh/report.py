@@ -107,5 +107,6 @@ def connection_row(connection: Connection, link: LinkStatus, *, show_encryption:
         peer=connection.name,
         bytes_in=connection.bytes_in,
         bytes_out=connection.bytes_out,
+        is_unlisted=connection.is_unlisted,
         key_renewals=0 if connection.rekeying is None else connection.rekeying.count,
     )

@@ -100,7 +100,6 @@ class Router:
         self.routes = Routes(self.topology)
         self.awaited = AwaitedPeers(self.topology, self._find_working_hop, context)
         self.states = PeerStates(self.topology, self.awaited, context)
-        self.density = Density(self.topology, config.mesh_degree, self.states.is_kept, context)
         # Look-ups for each forwarded frame (`mesh.overlay.interfaces.ForwardingTopology`).
         self.knows, self.names = self.topology.knows, self.topology.names
         self.nickname, self.short_id = self.topology.nickname, self.topology.short_id
@@ -108,6 +107,7 @@ class Router:
         # Connections that are part of the mesh, by peer; and those of them that are not unlisted (`mesh.listing`).
         self.connections: dict[PeerName, Connection] = {}
         self.neighbours: dict[PeerName, Connection] = {}
+        self.density = Density(self.topology, self.connections, config.mesh_degree, self.states.is_kept, context)
         self._handshakes = HandshakeFactory(config, self.topology, entropy, context)
         self.handshaking: set[Connection] = set()
         self._pending_handshakes = PendingHandshakes(limits)
@@ -116,7 +116,7 @@ class Router:
         self._overlay: Overlay | None = None
         self.termination_count = 0
         self._refused_last_peer = False
-        # Called with the peer and the reason when an established link ends.
+        # Called with the peer and the reason when an established, listed link ends.
         self.on_link_ended: Callable[[PeerName, Exception], None] = lambda name, error: None
         # Called before a peer can accept unencrypted frames from our address, and again when any peer is admitted.
         self.on_peer_may_accept: Callable[[Connection], None] = lambda connection: None
@@ -234,7 +234,8 @@ class Router:
     @property
     def lacks_room(self) -> bool:
         """Whether the connection limit prevents links. Without discovery, nobody may want another."""
-        return self.config.is_at_limit(len(self.neighbours)) and (self.config.discovery or self._refused_last_peer)
+        is_at_limit = self.config.is_at_limit(len(self.neighbours)) and not self.density.is_sparse
+        return is_at_limit and (self.config.discovery or self._refused_last_peer)
 
     def all_connections(self) -> Iterable[Connection]:
         """Connections in every state, the handshake included."""
@@ -370,7 +371,7 @@ class Router:
         replaces = existing is not None and (existing.established or existing.was_sent_full_state)
         # The gossip that waited in a replaced connection is lost.
         needs_state = replaces or self.listing.lacks_state(connection)
-        self.density.on_connected(features, is_first=not self.connections)
+        self.density.on_connected(features)
         is_wanted = self.listing.wants_listing(connection, existing)
         self.topology.add_neighbour(name, features.nickname, features.uid, features.short_id)
         if self.topology.lacks_short_id:
@@ -475,7 +476,7 @@ class Router:
             self.listing.on_closed(connection)
             self.topology.release(name)
             connection.log("connection deleted")
-            if connection.established:
+            if connection.established and not connection.is_unlisted:
                 self.on_link_ended(name, error)
             if connection.is_unlisted and not self._stopped:
                 if self._recalculation.pending or name not in self.routes.unicast_all:

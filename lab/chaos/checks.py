@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from lab.chaos.plan import Release, Topology, Variant
+from lab.chaos.plan import SPARSE_HOSTS, Release, Topology, Variant
 from lab.chaos.probes import FULL_MTU
 from lab.chaos.workload import Container
 from lab.router import peer_name
@@ -48,10 +48,16 @@ class Snapshot:
 def check_links(snapshot: Snapshot) -> Iterator[str]:
     """Every link that the variant calls for is established, and all routers have the same topology."""
     variant, links = snapshot.variant, {host: snapshot.list_links(host).keys() for host in snapshot.reports}
-    actual = {(peer_name(host), peer_name(other), True) for host in links for other in links[host]}
+    listed = {
+        host: [other for other, row in snapshot.list_links(host).items() if "Unlisted" not in row] for host in links
+    }
+    actual = {(peer_name(host), peer_name(other), True) for host in links for other in listed[host]}
     for host, report in snapshot.reports.items():
         expected = {other for other in links if other in variant.targets(host) or host in variant.targets(other)}
-        if variant.topology is not Topology.DEGREE and links[host] != expected:
+        is_sparse = variant.topology is Topology.SPARSE and set(variant.releases) == {Release.CURRENT}
+        if report["Router"].get("Sparse", False) != (is_sparse and len(links) >= SPARSE_HOSTS):
+            yield f"host {host} is wrong about whether the mesh is sparse"
+        if variant.topology is not Topology.DEGREE and not is_sparse and links[host] != expected:
             yield f"host {host} is linked to {sorted(links[host])}, not to {sorted(expected)}"
         if len(report["Router"]["UnicastRoutes"]) != len(links):
             yield f"host {host} has routes to {len(report['Router']['UnicastRoutes'])} of {len(links)} hosts"

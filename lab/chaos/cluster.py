@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from lab.chaos.plan import Release, Topology, Variant
+from lab.chaos.plan import SPARSE_HOSTS, Release, Topology, Variant
 from lab.chaos.switch import Switch
 from lab.many_links import make_slow_variables
 from lab.net import LabError, Underlay, inside, run
@@ -130,6 +130,8 @@ class Cluster:
         node.variables = variables or {}
         if variant.slow_heartbeats and node.release is Release.CURRENT:
             node.variables = {**node.variables, **make_slow_variables(node.build)}
+        if variant.topology is Topology.SPARSE:
+            node.variables = {**node.variables, "WEAVE_TEST_SPARSE_ABOVE": str(SPARSE_HOSTS - 1)}
         flags = ["--db-prefix", str(node.disk / "weave"), "--ipalloc-init", f"consensus={len(self.nodes)}"]
         if variant.topology is Topology.CHAIN:
             flags.append("--no-discovery")

@@ -30,12 +30,13 @@ class Expectation:
     """The pairs of lasting containers that may lose nothing in a step, and those that broadcast on every tick.
 
     No fault is on the path of a `healthy` pair. On that of a `protected` one, only a router's process is away while
-    its kernel forwards unicast.
+    its kernel forwards unicast. The floods of an `unlisted` pair do not take its link, and may meet any fault.
     """
 
     healthy: set[Pair] = field(default_factory=set)
     protected: set[Pair] = field(default_factory=set)
     broadcasters: list[Endpoint] = field(default_factory=list)
+    unlisted: set[Pair] = field(default_factory=set)
 
 
 @dataclass(slots=True)
@@ -112,7 +113,8 @@ class Judge:
         losses = list(delivery.find_losses(record))
         for loss in losses:
             pair, is_unicast = (loss.probe.sender, loss.receiver), loss.probe.traffic is not Traffic.FLOODS
-            if pair in expectation.healthy and (is_unicast or loss.probe.destination in FLOODS_TO_ALL):
+            takes_link = is_unicast or (loss.probe.destination in FLOODS_TO_ALL and pair not in expectation.unlisted)
+            if pair in expectation.healthy and takes_link:
                 self.outcome.record("healthy hosts", [loss.describe(timeline.healed)])
             elif pair in expectation.protected and is_unicast:
                 self.outcome.record("unicast without a router", [loss.describe(timeline.healed)])

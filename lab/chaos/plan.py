@@ -8,6 +8,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
+SPARSE_HOSTS = 6
+
 
 class Topology(StrEnum):
     """How the routers are linked."""
@@ -15,6 +17,8 @@ class Topology(StrEnum):
     FULL = "full"
     CHAIN = "chain"
     DEGREE = "degree"
+    # All peers are given, and the mesh is sparse from `SPARSE_HOSTS` on. No seed chooses it.
+    SPARSE = "sparse"
 
 
 class Release(StrEnum):
@@ -165,7 +169,7 @@ class Variant:
 
     def targets(self, host: int) -> list[int]:
         """Return the peers that are listed on a router's command line."""
-        if self.topology is Topology.FULL:
+        if self.topology in (Topology.FULL, Topology.SPARSE):
             return [other for other in self.hosts if other != host]
         return [host - 1] if host > 1 else []
 
@@ -262,7 +266,8 @@ def make_plan(seed: int, options: Options) -> Plan:
 
 def _choose_variant(rng: random.Random, options: Options) -> Variant:
     # Everything is drawn even if an option overrides it, so that one option changes one property.
-    count, topology = rng.randint(5, 7), rng.choice(list(Topology))
+    count, topology = rng.randint(5, 7), rng.choice((Topology.FULL, Topology.CHAIN, Topology.DEGREE))
+    count = max(count, SPARSE_HOSTS) if options.topology is Topology.SPARSE else count
     degree, password = rng.randint(2, 3), rng.random() < 0.25
     data_paths = rng.choice(("mixed", "mixed", "mixed", "fastdp"))
     hosts = list(range(1, (options.hosts or count) + 1))

@@ -148,7 +148,11 @@ class Runner:
         if self._snapshot is None:
             return Expectation()
         links = {host: self._snapshot.list_links(host) for host in self._cluster.nodes}
-        return derive_expectation(self._plan.variant, step, self._workload.list_lasting(), links, self._fastdp)
+        lasting = self._workload.list_lasting()
+        expectation = derive_expectation(self._plan.variant, step, lasting, links, self._fastdp)
+        pairs = ((one, other) for one in lasting for other in lasting if "Unlisted" in links[one].get(other, ()))
+        expectation.unlisted = {(lasting[one], lasting[other]) for one, other in pairs}
+        return expectation
 
     def _advance_faults(self, faults: list[tuple[Fault, Phases]], outcome: Outcome) -> dict[Fault, tuple[float, float]]:
         """Run the next phase of each fault, and return when each began and ended."""

@@ -52,6 +52,7 @@ class ConnectionRow(NamedTuple):
     bytes_out: int = 0
     key_renewals: int = 0  # how often the connection was rekeyed
     dial_failed: bool = False  # the error in `info` is that no TCP connection could be made
+    is_unlisted: bool = False
 
 
 class MeshStatus(NamedTuple):

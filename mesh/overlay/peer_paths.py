@@ -53,7 +53,7 @@ def find_peer_path(router: Router, peer: PeerName) -> PeerPath | None:
 
 def list_stalled_neighbours(router: Router) -> list[PeerName]:
     """Return the neighbours whose links answer neither UDP nor TCP."""
-    links = router.connections.items()
+    links = router.neighbours.items()
     return [name for name, link in links if router.failover.is_stalled(link) or _has_dead_tcp_path(link)]
 
 
@@ -92,12 +92,14 @@ class _PathDescriber:
         status = router.failover.read_status(connection.name)
         if status is not None and status.reason:
             return status.reason
-        if router.now() - connection.opened_at < _SETUP_S + router.congestion_delay():
+        if connection.goodbye or router.now() - connection.opened_at < _SETUP_S + router.congestion_delay():
             return ""
         return "the peer finds that UDP does not pass" if connection.established else "UDP does not pass"
 
     def _list_targets(self, peer: PeerName) -> list[ConnectionRow]:
         """Return the targets without a connection that have a host address under which others list the peer."""
+        if self._router.density.is_sparse:
+            return list(filter(None, [self._router.demands.describe_failure(peer)]))
         if not self._targets:
             return []
         return [self._targets[host] for host in dict.fromkeys(self._hosts.get(peer, ())) if host in self._targets]

@@ -454,6 +454,9 @@ class ConnectionMaker:
             reachable = name in routes
             full = reachable and name is not None and not self.discovery.has_room(name)
             may_probe = not reachable and probes > 0 and (stable or target.last_error is not None)
+            if may_probe and self._router.density.is_sparse:
+                # All routers may have been given an absent peer, and would storm it when it returns.
+                may_probe = self._rng.random() * len(routes) < self._limits.probes
             if not full and (missing > 0 or may_probe):
                 self._dial_target(target)
                 missing -= 1
@@ -551,4 +554,5 @@ class ConnectionMaker:
         targets = self._targets.items()
         shown = [row for row in targets if row[1].last_error] if self._router.density.is_sparse else targets
         reported = (target for address, target in sorted(shown) if address not in self.book.unreported)
-        return filter(None, (target.describe(format_time) for target in reported))
+        failed_demands = map(self.demands.describe_failure, sorted(self.demands.list_current()))
+        return filter(None, (*(target.describe(format_time) for target in reported), *failed_demands))

@@ -13,6 +13,7 @@ from mesh.base.context import Context
 from mesh.base.errors import MeshError
 from mesh.base.extensions import SPARSE_FEATURE
 from mesh.base.names import PeerName
+from mesh.base.status import ConnectionRow
 from mesh.base.timers import CoalescedCall
 from mesh.session.connection import Connection
 from mesh.topology.local_router import LocalRouter
@@ -53,8 +54,6 @@ class Demands:
         self._round = CoalescedCall(context.scheduler, self._timing.demand_round, self._dial_due)
         # Called at each attempt, even if the peer has no address to dial.
         self.on_attempt: Callable[[], None] = lambda: None
-        # This grows whenever the error of a demand may have changed.
-        self.revision = 0
 
     def stop(self) -> None:
         self._round.cancel()
@@ -67,6 +66,15 @@ class Demands:
 
     def list_current(self) -> dict[PeerName, Demand]:
         return {name: self._demands[name] for name in filter(self.find, self._demands)}
+
+    def describe_failure(self, name: PeerName) -> ConnectionRow | None:
+        """The status row of a peer that cannot be dialled. A first failure may only mean that its router restarts."""
+        demand, router = self.find(name), self._router
+        if demand is None or not demand.error or demand.attempts < 2:
+            return None
+        if name in router.connections or name not in router.routes.unicast_all:
+            return None
+        return ConnectionRow(demand.address, True, "failed", demand.error, None, dial_failed=demand.dial_failed)
 
     # --- events ---
 
@@ -122,12 +130,10 @@ class Demands:
     def _record_error(self, name: PeerName, error: Exception, *, dial_failed: bool) -> None:
         if (demand := self._demands.get(name)) is not None and name not in self._router.connections:
             demand.error, demand.dial_failed = str(error), dial_failed
-            self.revision += 1
 
     def expire(self) -> None:
         """Forget the backoff of the peers that have long had no frames. Call it regularly."""
         oldest = self._scheduler.now() - self._timing.unlisted_idle
-        self.revision += bool(self._demands)
         self._demands = {name: demand for name, demand in self._demands.items() if demand.reported_at > oldest}
 
     # --- dialling ---

@@ -8,7 +8,7 @@ Each router decides by its own topology, so routers may disagree for a while. Ev
 Source: docs/protocol/extensions.md, "Unlisted links".
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from math import inf
 
 from mesh.base.context import Context
@@ -22,9 +22,14 @@ class Density:
     """Whether one router's mesh is sparse. `is_kept(name)` returns whether a peer is present or restarting."""
 
     def __init__(
-        self, topology: Topology, mesh_degree: int | None, is_kept: Callable[[PeerName], bool], context: Context
+        self,
+        topology: Topology,
+        connected: Collection[PeerName],
+        mesh_degree: int | None,
+        is_kept: Callable[[PeerName], bool],
+        context: Context,
     ) -> None:
-        self._topology, self._mesh_degree, self._is_kept = topology, mesh_degree, is_kept
+        self._topology, self._connected, self._mesh_degree, self._is_kept = topology, connected, mesh_degree, is_kept
         self._scheduler, _, self._timing, self._limits, self._log = context
         self.is_sparse = False
         # Called after each change of `is_sparse`.
@@ -41,13 +46,13 @@ class Density:
         default = min(self._limits.sparse_degree, max(2, self._limits.sparse_above // 2))
         return self._mesh_degree or (default if self.is_sparse else None)
 
-    def on_connected(self, features: Features, *, is_first: bool) -> None:
-        """Take note of a peer's handshake. It `is_first` if this router has no other connection."""
+    def on_connected(self, features: Features) -> None:
+        """Take note of a peer's handshake, before its connection is added."""
         if SPARSE_FEATURE in features.raw:
             self.older_peers.pop(features.name, None)
         else:
             self.older_peers[features.name] = features.uid
-        if is_first and UNLISTED_FEATURE in features.raw:
+        if not self._connected and UNLISTED_FEATURE in features.raw:
             # Otherwise a starting router would dial all its direct peers while the topology arrives.
             self._trusted_until = self._scheduler.now() + self._timing.restart_grace
             self.review()
@@ -72,4 +77,5 @@ class Density:
     def _is_still_older(self, name: PeerName, uid: int) -> bool:
         """Whether no other incarnation of the peer has appeared. While it restarts, the mesh must not change twice."""
         entry = self._topology.get(name)
-        return self._is_kept(name) and (entry is None or entry.uid in (0, uid))
+        # The entry of a peer that has just connected may still be that of its predecessor.
+        return name in self._connected or (self._is_kept(name) and (entry is None or entry.uid in (0, uid)))

@@ -104,6 +104,11 @@ def test_flow_becomes_direct_within_a_second_and_loses_nothing(has_fastdp, passw
         print(f"relayed for {relayed_s:.2f} s")
         assert 0 < relayed_s < load_factor()
         assert seen_links(read_router(testbed, 1)) == links
+        router = testbed.routers[other]
+        assert f"host{other} to host{one}: direct" in router.weave("status", "mesh", f"host{other}", f"host{one}")
+        assert "further links on demand" in router.weave("status", "mesh")
+        assert "came back" in router.weave("ping", f"host{one}")
+        assert not [row for row in read_router(testbed, other)["Connections"] if row["State"] != "established"]
         assert (peer_name(one), peer_name(other), True) not in links
 
 
@@ -131,6 +136,9 @@ def test_unlisted_link_outlasts_its_routers_and_falls_back_to_relays() -> None:
         await_sparse(testbed)
         testbed.underlay.block(one, other)
         wait_until("relays carry the flow", lambda: ping(attached[one], f"10.32.0.{other}", count=10), 30)
+        with expect_no_loss(attached[one], other):
+            finding = f"no connection to {testbed.address(other)}"
+            wait_until("the doctor says why", lambda: finding in testbed.routers[one].weave("doctor", check=False), 60)
 
 
 def test_host_without_ebpf_uses_sleeve_on_unlisted_links() -> None:

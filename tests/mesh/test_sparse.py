@@ -115,6 +115,21 @@ def test_seed_of_all_hosts_lists_few_links() -> None:
 
 
 @pytest.mark.release
+def test_restarted_peer_that_all_were_given_is_dialled_by_few() -> None:
+    network = Network(limits=SparseMesh.mesh_limits)
+    nodes = [network.add(number) for number in range(1, 61)]
+    for node in nodes:
+        node.connect(nodes)
+    network.clock.run(60)
+    nodes.pop().die()
+    network.clock.run(10)
+    restarted = network.add(60)
+    restarted.connect(nodes)
+    network.clock.run(20)
+    assert network.agree() and len(restarted.router.connections) <= LIMITS.outbound_handshakes + 2 * DEGREE
+
+
+@pytest.mark.release
 def test_restarted_router_of_a_shrunk_sparse_mesh_stays_sparse() -> None:
     mesh = SparseMesh(THRESHOLD + 1)
     for number in (THRESHOLD + 1, THRESHOLD, 5):

@@ -149,7 +149,7 @@ router:
   # false: install only weave-npc, over Flannel or the CNI plugin bridge or ptp (docs/policy/other-networks.md).
   # It cannot be changed in an existing release.
   enabled: true
-  # Flags (docs/reference/configuration.md). For example: [--mesh-degree=16]
+  # Flags (docs/reference/configuration.md). For example: [--no-nat-traversal]
   extraArgs: []
   # Variables (docs/kubernetes/reference.md), as in a pod. For example: [{name: CONN_LIMIT, value: "2000"}]
   extraEnv: []

@@ -15,9 +15,9 @@ class Mesh:
 
     def __init__(self) -> None:
         self.topology = Mock(get=lambda name: None)
-        self.is_older_kept = True
+        self.is_older_kept, self.connected = True, set()
         context = Context(Clock(), Mock(), TIMING, LIMITS, Mock())
-        self.density = Density(self.topology, None, lambda name: self.is_older_kept, context)
+        self.density = Density(self.topology, self.connected, None, lambda name: self.is_older_kept, context)
 
     def is_sparse_at(self, *sizes: int) -> list[bool]:
         results = []
@@ -37,7 +37,7 @@ def test_mesh_is_sparse_above_256_peers_until_192() -> None:
 
 def test_older_neighbour_keeps_the_mesh_full_up_to_511_peers() -> None:
     mesh = Mesh()
-    mesh.density.on_connected(Mock(raw={}, uid=1), is_first=False)
+    mesh.density.on_connected(Mock(raw={}, uid=1))
     assert mesh.is_sparse_at(257, 511, 512, 511, 383) == [False, False, True, True, False]
     mesh.is_older_kept = False
     assert mesh.is_sparse_at(383) == [True]
@@ -45,8 +45,18 @@ def test_older_neighbour_keeps_the_mesh_full_up_to_511_peers() -> None:
 
 def test_upgrade_of_the_last_older_neighbour_makes_the_mesh_sparse() -> None:
     mesh, features = Mesh(), Mock(raw={}, uid=1)
-    mesh.density.on_connected(features, is_first=False)
+    mesh.density.on_connected(features)
     assert mesh.is_sparse_at(300) == [False]
     features.raw = {SPARSE_FEATURE: "1"}
-    mesh.density.on_connected(features, is_first=False)
+    mesh.density.on_connected(features)
+    assert mesh.is_sparse_at(300) == [True]
+
+
+def test_older_neighbour_counts_while_the_topology_has_its_predecessor() -> None:
+    mesh, features = Mesh(), Mock(raw={}, uid=2)
+    mesh.topology.get = lambda name: Mock(uid=1)
+    mesh.density.on_connected(features)
+    mesh.connected.add(features.name)
+    assert mesh.is_sparse_at(300) == [False]
+    mesh.connected.clear()
     assert mesh.is_sparse_at(300) == [True]

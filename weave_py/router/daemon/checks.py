@@ -79,6 +79,7 @@ CHECKS: tuple[Check, ...] = (
     Check("connections", paths.find_blocked_udp, router=True, links=True),
     Check("connections", paths.find_nat_relays, router=True, links=True),
     Check("connections", paths.find_lossy_links, router=True, links=True),
+    Check("connections", paths.find_older_peers, router=True),
     Check("connections", paths.find_blocked_esp, router=True),
     Check("connections", http.find_refused_requests, router=True),
     Check("connections", containers.find_spoofed_datagrams, router=True),

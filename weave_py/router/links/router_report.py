@@ -30,6 +30,8 @@ def build_fields(service: MeshService, datapaths: DataPaths, detail: Detail) -> 
         }
         for mac, peer, last_seen in (datapaths.frames.macs.list_entries() if detail is Detail.FULL else ())
     ]
+    density = service.router.density
+    older = density.older_peers if density.is_sparse else ()
     fields: ForwardingReport = {
         "Interface": f"{TAP_NAME} (via tap)",
         "CaptureStats": _read_capture_stats(),
@@ -42,6 +44,8 @@ def build_fields(service: MeshService, datapaths: DataPaths, detail: Detail) -> 
         ]
         or None,
         "AtConnectionLimit": service.router.lacks_room,
+        "Sparse": density.is_sparse,
+        "OlderPeers": sorted(service.topology.nickname(name) or format_peer_name(name) for name in older) or None,
         "Guards": {str(refusal): count for refusal, count in service.router.refusals.items()},
     }
     # Each data path checks its own section against the section's type.

@@ -3,6 +3,7 @@
 about           version, kernel, start time, machine
 space           the IPAM range, addresses owned, addresses in use, problems
 policy          state, problems, repairs
+sparse          1: this node opens links on demand, and reports only those that it lists
 link:PEER       see `weave_py.router.monitor.mesh.LinkField`
 via:PEER        the relay of frames to this peer, its nickname, why there is no direct link, whether NAT is the cause
 stalled:PEER    1: the link answers neither UDP nor TCP
@@ -71,9 +72,6 @@ _HYSTERESIS = 1.5
 _RATE_WINDOW_S, _RATE_TOLERANCE = 10.0, 1.1
 # Lower rates are reported as zero, and shorter round-trip times as this minimum.
 _MIN_BYTES_PER_S, _MIN_RTT_S = 2000.0, 0.0005
-# The number of links that all nodes together report, and the minimum for one node. In a larger mesh, each node reports
-# only its most important links.
-_MAX_TOTAL_LINKS, _MIN_LINKS = 150_000, 32
 _MAX_PODS, _MAX_POD_ADDRESSES, _MAX_ID_LENGTH = 2000, 4, 80
 MAX_FINDINGS_PER_CHECK = 5
 _MAX_RELAYED = _MAX_STALLED = 64
@@ -128,7 +126,7 @@ class StateCollector:
         self.owners: dict[PeerName, str] = {}
         self.needed_owners: set[str] = set()
         self.ranges: list[OwnedRange] = []
-        # The fields of all links, the link fields that are reported, and the inputs that both were computed from.
+        # The fields of all links, the same as they are reported, and the inputs that both were computed from.
         self.links: Fields = {}
         self._reported: dict[str, FieldValue] = {}
         self._inputs: object = None
@@ -160,6 +158,8 @@ class StateCollector:
         nat = self._sources.service.router.nat.status()
         if nat.public_hosts:
             fields["nat"] = (int(bool(nat.behind_nat)), nat.public_hosts[0], nat.mapping.value)
+        if self._sources.service.router.density.is_sparse:
+            fields["sparse"] = (1,)
         if self._sources.policy.state is not None:
             fields["policy"] = self._sources.policy.state
         fields |= self._collect_links(now, measure=measure)
@@ -181,15 +181,14 @@ class StateCollector:
 
     def _collect_links(self, now: float, *, measure: bool) -> dict[str, FieldValue]:
         router, datapaths = self._sources.service.router, self._sources.datapaths
-        limit = max(_MIN_LINKS, _MAX_TOTAL_LINKS // max(1, len(router.topology)))
-        revisions = datapaths.revision, router.failover.revision, router.nat.revision
-        inputs = router.topology.ourself.version, revisions, limit
+        revisions = datapaths.revision, router.failover.revision, router.nat.revision, router.listing.revision
+        inputs = router.topology.ourself.version, revisions
         if measure or inputs != self._inputs:
             self._inputs = inputs
-            links = {peer: describe_link(router, connection) for peer, connection in router.connections.items()}
+            links = {peer: describe_link(router, connection) for peer, connection in router.neighbours.items()}
             if measure:
                 self._measure_links(links, now)
-            self._select_links(links, limit)
+            self._encode_links(links)
             self._relay_inputs = None
         fields: dict[str, FieldValue] = {}
         for target in router.connection_maker.status_rows(lambda when: ""):
@@ -213,7 +212,9 @@ class StateCollector:
         router = self._sources.service.router
         if len(router.routes.unicast) == len(router.routes.list_neighbours(router.ourself)) + 1:
             return {}
-        paths = [path for path in list_peer_paths(router) if path.reason or path.instead_of]
+        # In a sparse mesh, a preferred relay carries only the first frames.
+        is_full = not router.density.is_sparse
+        paths = [path for path in list_peer_paths(router) if path.reason or (path.instead_of and is_full)]
         fields: dict[str, FieldValue] = {}
         for path in sorted(paths, key=lambda path: not path.reason):
             if path.via is not None and len(fields) < _MAX_RELAYED:
@@ -221,22 +222,17 @@ class StateCollector:
                 fields[f"via:{format_peer_name(path.peer)}"] = *relay, truncate_text(path.reason), int(path.across_nat)
         return fields
 
-    def _select_links(self, links: Mapping[PeerName, LinkStatus], limit: int) -> None:
-        """Select the links that this node reports."""
-        rows: list[tuple[float, str, FieldValue, FieldValue]] = []
-        for peer, link in links.items():
-            statistics = self._statistics.get(peer, NO_STATISTICS)
-            value = _encode_link(link, self._sources.datapaths.find_cipher(peer))
-            rows.append((_rank_link(link, statistics), format_peer_name(peer), value, statistics))
-        rows.sort(key=lambda row: (-row[0], row[1]))
+    def _encode_links(self, links: Mapping[PeerName, LinkStatus]) -> None:
         self.poor_links = {peer for peer, link in links.items() if _is_suspect(link)}
-        self.links = {f"link:{name}": value for _, name, value, _ in rows}
-        self._reported = {}
-        for _, name, value, statistics in rows[:limit]:
+        encoded, self._reported = {}, {}
+        for peer, link in links.items():
+            name = format_peer_name(peer)
+            value = encoded[f"link:{name}"] = _encode_link(link, self._sources.datapaths.find_cipher(peer))
             # The topology has the address. Without it most links are equal, and receivers store them once.
             self._reported[f"link:{name}"] = (*value[:5], "", *value[6:])
-            if any(statistics):
+            if any(statistics := self._statistics.get(peer, NO_STATISTICS)):
                 self._reported[f"rate:{name}"] = statistics
+        self.links = encoded
 
     def _measure_links(self, links: Mapping[PeerName, LinkStatus], now: float) -> None:
         """Update the statistics of all links."""
@@ -368,13 +364,6 @@ def _is_suspect(link: LinkStatus) -> bool:
     """Whether the doctor may have a finding about a link."""
     is_narrow = int(link.attrs.get("mtu", DEFAULT_MTU)) < DEFAULT_MTU
     return link.state != "established" or link.path == "tcp" or is_narrow or (link.loss or 0) >= LOSSY
-
-
-def _rank_link(link: LinkStatus, statistics: FieldValue) -> float:
-    """The importance of a link, for nodes that report only some of their links."""
-    severity = (link.state != "established") * 4 + bool(link.cause) * 2 + bool(statistics[1])
-    transferred = sum(rate for rate in statistics[2:] if isinstance(rate, int | float))
-    return severity * 100 + math.log1p(transferred)
 
 
 def _round_statistic(number: float) -> float:

@@ -151,6 +151,7 @@ class UpdateFeed:
             "nat": node.read_field("nat", 0, "", ""),
             "policy": node.read_field("policy", "")[0],
             "ahead": round(node.skew, 2),
+            "sparse": node.is_sparse,
             "pods": sum(1 for _ in select_fields("pod:", node.fields or {})),
             "ways": "".join(states),
         }

@@ -144,6 +144,11 @@ class MeshNode:
         return [str(cidr).partition("/")[0] for cidr in (self.fields or _NO_FIELDS).get("exposed", ())]
 
     @property
+    def is_sparse(self) -> bool:
+        """Whether the node opens further links on demand, which it does not report."""
+        return "sparse" in (self.fields or _NO_FIELDS)
+
+    @property
     def label(self) -> str:
         """The name for display."""
         return self.nickname or format_peer_name(self.name)

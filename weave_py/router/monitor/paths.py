@@ -10,7 +10,7 @@ from itertools import pairwise
 from typing import Protocol
 
 from mesh.base.names import PeerName, format_peer_name
-from weave_py.router.monitor.mesh import UNREPORTED, MeshNode, list_node_links, list_reported_pods
+from weave_py.router.monitor.mesh import UNREPORTED, LinkStatistics, MeshNode, list_node_links, list_reported_pods
 from weave_py.router.monitor.text import STATES, format_quantity, format_statistics
 from weave_py.shared.log import escape_unprintable
 from weave_py.shared.runtime.status_text import explain_direct_routing
@@ -100,10 +100,12 @@ def describe_route(nodes: Mapping[PeerName, MeshNode], route: Sequence[PeerName]
     _, _, why_relayed = nodes[start].read_field(f"via:{format_peer_name(target)}", "", "", "")
     if why_relayed and len(route) > 2:
         lines.append(f"  why relayed: {why_relayed}")
+    elif nodes[start].is_sparse and len(route) > 2:
+        lines.append("  the mesh is sparse: a flow begins on this path, and then gets a direct link that is not shown")
     for one, other in pairwise(route):
         for here, there in ((one, other), (other, one)):
             links = {peer: (state, statistics) for peer, state, statistics in list_node_links(nodes[here])}
-            state, statistics = links[there]
+            state, statistics = links.get(there, (UNREPORTED, LinkStatistics()))
             if state is UNREPORTED:
                 lines.append(f"  {nodes[here].label} -> {nodes[there].label}: connected; it sends no details")
                 continue

@@ -23,7 +23,6 @@ from weave_py.router.monitor.paths import (
     find_pod,
     find_pod_by_short_name,
     resolve_node,
-    trace_route,
 )
 from weave_py.router.monitor.service import MeshMonitor
 from weave_py.router.monitor.timing import TIMING
@@ -114,10 +113,13 @@ async def _find_new_pod(monitor: MeshMonitor, target_name: str, for_root: bool) 
 
 def _find_route_mtu(monitor: MeshMonitor, nodes: Mapping[PeerName, MeshNode], target: PeerName) -> int:
     """The size of large probes, which a narrow fastdp link cannot fragment as it does IP packets."""
-    route = trace_route(nodes, monitor.ourself, target)
+    route = monitor.trace_route(nodes, monitor.ourself, target)
     hops = (*pairwise(route), *pairwise(reversed(route)))
     links = (link for here, there in hops for peer, link, _ in list_node_links(nodes[here]) if peer == there)
     mtus = [link.mtu for link in links if link.path == "fastdp" and link.mtu >= MIN_MTU]
+    # Nobody reports an unlisted link.
+    own = (monitor.list_forwarders(target) or {}).get("fastdp") if len(route) == 2 else None
+    mtus += [int(own.attrs()["mtu"])] if own is not None and not own.reason else []
     return min([probe.read_bridge_mtu(monitor.bridge), *mtus])
 
 
@@ -141,7 +143,7 @@ async def _ping_node(
 ) -> bool:
     label, bridge = nodes[target].label, monitor.bridge
     way = monitor.find_path(target)
-    route = trace_route(nodes, monitor.ourself, target, way.via if way is not None and way.via in nodes else None)
+    route = monitor.trace_route(nodes, monitor.ourself, target)
     if len(route) == 1:
         lines.append(f"BROKEN: there is no path for frames to {label}; 'weave status connections' says why")
         return False

@@ -36,7 +36,7 @@ class RoundTripMeter:
 
     def list_neighbours(self) -> list[PeerName]:
         """The neighbours that run the mesh monitor."""
-        return [name for name in self._router.connections if name in self._store.others]
+        return [name for name in self._router.neighbours if name in self._store.others]
 
     def send_echoes(self) -> None:
         """Send all echoes at once. Of two neighbours, the one with the lower name measures, and reports the result."""

@@ -108,7 +108,7 @@ async def _show_path(monitor: "MeshMonitor", request: Request) -> Response:
 
     nodes = monitor.list_nodes()
     one, other = (_find_node(nodes, request.path_variables[end]) for end in ("one", "other"))
-    route = paths.trace_route(nodes, one, other)
+    route = monitor.trace_route(nodes, one, other)
     if _wants_json(request):
         return _json_response([format_peer_name(name) for name in route])
     return Response(paths.describe_route(nodes, route, other))
@@ -193,7 +193,7 @@ async def _ping_target(monitor: "MeshMonitor", request: Request) -> Response:
 
 
 async def _search_mesh(monitor: "MeshMonitor", request: Request) -> Response:
-    from weave_py.router.monitor import paths, search
+    from weave_py.router.monitor import search
 
     def render() -> Response:
         nodes = past.build_nodes() if past else present
@@ -204,7 +204,7 @@ async def _search_mesh(monitor: "MeshMonitor", request: Request) -> Response:
                 "address": hit.address,
                 "node": format_peer_name(hit.node),
                 # Only the first results show their route.
-                "way": [*map(format_peer_name, paths.trace_route(nodes, monitor.ourself, hit.node))]
+                "way": [*map(format_peer_name, monitor.trace_route(nodes, monitor.ourself, hit.node))]
                 if rank < 3
                 else [],
             }

@@ -309,6 +309,13 @@ class MeshMonitor:
         """How frames reach a peer; None if it is unknown."""
         return find_peer_path(self._service.router, peer)
 
+    def trace_route(self, nodes: Mapping[PeerName, MeshNode], start: PeerName, target: PeerName) -> list[PeerName]:
+        """The nodes that frames pass. Only this node's own unlisted links are known."""
+        from weave_py.router.monitor.paths import trace_route
+
+        hop = self._service.router.unicast(target) if start == self.ourself != target else None
+        return trace_route(nodes, start, target, hop if hop in nodes else None)
+
     def _record_events(self, fields: Fields, now: float) -> None:
         """Record the changes since the last tick as events."""
         state = fields, self.collector.links
@@ -316,7 +323,11 @@ class MeshMonitor:
             before, self._before = self._before, state
             link_errors, self._link_errors = self._link_errors, {}
             links = self.collector.links
-            self._journal.record(diff_states({**before[0], **before[1]}, {**fields, **links}, now, link_errors))
+            previous, router = {**before[0], **before[1]}, self._service.router
+            # A link that has become unlisted is not down.
+            for name in router.connections.keys() - router.neighbours.keys() if before[1] != links else ():
+                previous.pop(f"link:{format_peer_name(name)}", None)
+            self._journal.record(diff_states(previous, {**fields, **links}, now, link_errors))
         topology = self._service.topology
         fingerprint = topology.digest, len(topology)
         if fingerprint == self._topology:

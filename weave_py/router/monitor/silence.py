@@ -63,7 +63,7 @@ class SilentPeers:
         """Find the silent peers, record them in the peers' states, and return them."""
         router = self._router
         # A link that has lost only UDP may be withdrawn from the topology, but its peer answers.
-        answering = router.connections.keys() - list_stalled_neighbours(router)
+        answering = router.neighbours.keys() - list_stalled_neighbours(router)
         router.states.silent = silent = _find_unreached(router.topology, answering, self._read_fields)
         # A silent peer may leave the topology before that is confirmed.
         recent, reached = self.list_unconfirmed(), router.topology.names()
@@ -95,7 +95,7 @@ class SilentPeers:
         self._stalled_at = stalled | kept
         # A link that another one has outlasted proves nothing about this host's uplink.
         together = [name for name in silent if self._reached_at - self._stalled_at.get(name, inf) < _STALL_SPREAD_S]
-        if router.connections.keys() - silent:
+        if router.neighbours.keys() - silent:
             self._lost, self._reached_at = set(), now
         # A single peer that was not given may be a laptop that sleeps.
         elif len(together) > 1 or any(map(self.find_given_address, silent)):

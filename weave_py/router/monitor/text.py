@@ -86,7 +86,6 @@ def count_totals(mesh: Diagnosis) -> dict[str, Any]:
 def _classify_link(link: ReportedLink) -> str:
     if link.via:
         return "relayed"
-    # In a very large mesh, each node reports only some of its links.
     return "broken" if link.health is Health.BROKEN else link.describe_path() or "unreported"
 
 
@@ -142,6 +141,7 @@ def summarize_mesh(mesh: Diagnosis, links: Sequence[MergedLink], wording: Wordin
     gone = sum(node.is_absent for node in nodes.values()) - away
     unhealthy = sum(node.health > Health.WELL and not node.is_absent for node in nodes.values())
     totals = [pluralize(len(nodes) - gone - away, wording.machine), pluralize(len(links), "link")]
+    totals += ["further links on demand"] if any(node.is_sparse for node in nodes.values()) else []
     faults = [f"{pluralize(gone, wording.machine)} gone"] if gone else []
     faults += [f"{pluralize(away, 'router')} away"] if away else []
     faults += [f"{broken} broken"] if broken else []

@@ -75,6 +75,7 @@ def _list_connections(report: "Report") -> Iterable[Row]:
         for key in ("name", "encrypted", "reason", "direct-reason"):
             attributes.pop(key, None)
         details = ["direct routing"] if attributes.pop("direct", False) else []
+        details += ["on demand"] if connection.get("Unlisted") else []
         details += [f"{key} {_format_value(value)}" for key, value in sorted(attributes.items())]
         direction = "out" if connection["Outbound"] else "in"
         description = " ".join(connection["Info"].split())
@@ -88,6 +89,9 @@ def _list_connections(report: "Report") -> Iterable[Row]:
     # These peers have no row above that names their relay.
     paths = report["Router"].get("Paths") or ()
     relayed = [path for path in paths if path["Kind"] == "relayed" and not (path["Address"] and path["Reason"])]
+    if relayed and report["Router"].get("Sparse"):
+        yield "", "", "relayed", f"{len(relayed)} more", "the mesh is sparse, so they get a link when frames need one"
+        return
     for path in relayed[:_MAX_RELAYED]:
         yield "", "", "relayed", f"{path['Peer']}({path['NickName']})", describe_relay(path)
     if len(relayed) > _MAX_RELAYED:

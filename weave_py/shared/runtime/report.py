@@ -31,6 +31,9 @@ class VersionCheck(dict[str, bool | str]):
 def build_report(status: MeshStatus, forwarding: "ForwardingReport", version: str) -> "Report":
     """The sections that every report has. Components add theirs."""
     mesh = build_mesh_report(status)
+    for row, connection in zip(mesh["Connections"] or (), status.connections, strict=True):
+        if connection.is_unlisted:
+            row["Unlisted"] = True
     rows = {row["Address"]: row for row in mesh["Connections"] or ()}
     for path in forwarding.get("Paths") or ():
         if path["Address"] in rows:

@@ -86,6 +86,7 @@ class ConnectionReport(TypedDict):
     State: str
     Info: str
     Attrs: dict[str, AttrValue] | None
+    Unlisted: NotRequired[bool]  # the link of a sparse mesh is in no topology entry
     Counters: NotRequired[ConnectionCounters]
     Paths: NotRequired[list[PathReport]]  # several if peers share the address of a NAT gateway
 
@@ -151,6 +152,8 @@ class ForwardingReport(TypedDict, total=False):
     Fastdp: FastdpReport | None
     # Whether `--conn-limit` prevents further connections that discovery or a peer would make.
     AtConnectionLimit: bool
+    Sparse: bool  # whether most links are opened on demand
+    OlderPeers: list[str] | None  # in a sparse mesh: the nicknames of neighbours that list all their links
     FastdpProblem: str
     ESPProblem: str  # why the kernel cannot encrypt frames although the router has a password
     Sleeve: SleeveReport

@@ -20,6 +20,7 @@ from weave_py.router.daemon import routes as server
 from weave_py.router.monitor import routes, wire
 from weave_py.router.monitor.history import MeshHistory
 from weave_py.router.monitor.mesh import MeshNode, build_node
+from weave_py.router.monitor.paths import trace_route
 from weave_py.router.monitor.readers import ReaderLimits
 from weave_py.shared.http.messages import HttpRoutes, Request, Response
 from weave_py.shared.store.events import StoredEvent
@@ -137,6 +138,8 @@ class SyntheticMesh:
         self._changed.clear()
 
     # --- as the routes see it ---
+
+    trace_route = staticmethod(trace_route)
 
     def list_nodes(self) -> dict[PeerName, MeshNode]:
         """The same objects until something changes, as a router's are."""

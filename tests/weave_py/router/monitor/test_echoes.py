@@ -20,7 +20,7 @@ NAMES = [PeerName(number) for number in (1, 2, 3)]
 def make_monitor(clock=lambda: 1000.0, *, dormant=False, crosses_nat=False, asleep=False):
     """Return the monitor of the second of three routers, and its channel."""
     connections = dict.fromkeys((NAMES[0], NAMES[2]), SimpleNamespace(is_asleep=asleep))
-    router = SimpleNamespace(ourself=NAMES[1], states=None, connections=connections)
+    router = SimpleNamespace(ourself=NAMES[1], states=None, connections=connections, neighbours=connections)
     router.failover = SimpleNamespace(is_dormant=lambda name: dormant)
     router.nat = SimpleNamespace(crosses_nat=lambda name: crosses_nat)
     topology = SimpleNamespace(ourself=SimpleNamespace(uid=1), knows=lambda name: True)

@@ -153,7 +153,7 @@ def test_json_has_no_characters_that_control_a_terminal() -> None:
 
 async def test_ping_shows_a_refusal_escaped_and_refuses_an_invalid_address() -> None:
     made: Any = SyntheticMesh(2)
-    made.bridge, made.find_path = "none", lambda peer: None
+    made.bridge, made.find_path, made.list_forwarders = "none", lambda peer: None, lambda peer: None
     made.query = lambda *arguments: asyncio.sleep(0, (HOSTILE, 0.0))
     made.parts[made.peers[1]]["pod:abcdefgh"] = ("nonsense/12",)
     assert await ping.ping_target(made, "node2", for_root=True) == (

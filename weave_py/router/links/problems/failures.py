@@ -37,7 +37,7 @@ CUT_OFF = ProblemType(
 )
 PEER_SILENT = _declare_failure("peer-silent", "the host is down, or its uplink or that of this site has failed")
 CONNECTION_LIMIT = _declare_failure(
-    "peer-connection-limit", "raise --conn-limit on this host (for weave-kube, CONN_LIMIT), or use --mesh-degree"
+    "peer-connection-limit", "raise --conn-limit on this host (for weave-kube, CONN_LIMIT)"
 )
 PEER_NAME_COLLISION = _declare_failure(
     "peer-name-collision", "two hosts have the same peer name: give one of them a --name", DEFAULT_EVENT_REASON, "names"
@@ -102,6 +102,9 @@ _FAILURES: dict[str, ProblemType | None] = {
     "peer names collision": PEER_NAME_COLLISION,
     "no working forwarders": _NO_DATA_PATH,
     "Connection limit reached": CONNECTION_LIMIT,
+    "the mesh has reached its limit": _declare_failure(
+        "mesh-full", "remove a host from the mesh, or use a second cluster"
+    ),
     "Incompatible IP allocation ranges": _declare_failure(
         "ranges-differ", "launch all hosts with the same --ipalloc-range"
     ),

@@ -75,6 +75,19 @@ RELAYED_ACROSS_NAT = ProblemType(
     "frames to {names} are relayed via {via}: {reason}",
     "{remedy}",
 )
+OLDER_PEERS = ProblemType(
+    "older-peers-in-sparse-mesh",
+    "connections",
+    Severity.WARNING,
+    "the mesh is too large for the release on {names}, which lists all its links and so relays for the others",
+    "upgrade those hosts",
+)
+
+
+def find_older_peers(host: CheckedHost) -> Iterator[Finding]:
+    """Report the neighbours that run Weave Net or 0.4.0 in a sparse mesh."""
+    if names := host.sections["Router"].get("OlderPeers"):
+        yield OLDER_PEERS.describe(names=abbreviate_names(names, _MAX_NAMED))
 
 
 def find_blocked_esp(host: CheckedHost) -> Iterator[Finding]:

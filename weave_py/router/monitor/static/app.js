@@ -102,7 +102,8 @@ function drawHeader(address) {
   if (mesh) {
     const present = [...mesh.nodes.values()].filter((node) => !node.gone).length, { all, lost } = mesh.scan();
     verdict = summarizeHealth(mesh, at ? null : clusters.value);
-    facts = `${formatCount(present, words.node)}, ${formatCount(all - lost, "link")}, as seen by ${mesh.selfLabel}`;
+    const further = [...mesh.nodes.values()].some((node) => node.sparse) ? " and further ones on demand" : "";
+    facts = `${formatCount(present, words.node)}, ${formatCount(all - lost, "link")}${further}, as seen by ${mesh.selfLabel}`;
   }
   if (isLost) {
     verdict = { text: "The router does not answer" };
