@@ -1,4 +1,4 @@
-"""Follows README's quick starts and docs/hosts/tutorial.md, and compares the output that they show."""
+"""Follows README's quick starts and the tutorials in docs/hosts, and compares the output that they show."""
 
 import contextlib
 import re
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.console_sessions import follow_session, open_hosts, open_shell, set_lan_address
+from tests.console_sessions import follow_session, open_hosts, open_shell, run_ok, set_lan_address
 from tests.weave_py.hosts.docker.docker_host import docker_hosts, missing
 
 ROOT = Path(__file__).parents[1]
@@ -52,3 +52,15 @@ def test_quick_start_for_kubernetes_has_the_commands_that_run_on_a_cluster() -> 
 def test_tutorial_works_as_written() -> None:
     with open_hosts("host1", "host2", "host3") as shells:
         follow_session((ROOT / "docs/hosts/tutorial.md").read_text(), shells)
+
+
+@pytest.mark.release
+def test_contractor_reaches_one_service_and_nothing_else() -> None:
+    invitation, _, end = (ROOT / "docs/hosts/contractor.md").read_text().partition("## End")
+    with open_hosts("hub", "laptop") as shells:
+        hub, laptop = shells.values()
+        follow_session(invitation, shells)
+        address = run_ok(hub, "weave expose").strip()
+        run_ok(hub, f"curl -sSm 3 {address}:9090")
+        follow_session(end, {"hub": hub})
+        assert laptop.run(f"curl -sSm 3 {address}:8080")[0]
