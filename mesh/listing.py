@@ -175,14 +175,15 @@ class LinkListing:
         degree, neighbours = self._router.density.degree or 0, self._router.neighbours
         most = degree * self._limits.degree_slack
         links = [link for link in map(self._links.__getitem__, neighbours) if link.ours & ListingFlag.WANTED]
-        surplus, kept = [], 0
+        surplus, kept, leaves = [], 0, self._router.routes.leaves
         for link in links:
             connection = link.connection
             if not link.is_pinned and max(len(neighbours), self._discovery.degree_of(connection.name)) > most:
                 surplus.append(link)
-            else:
+            elif connection.name not in leaves:
                 kept += connection.established and not connection.withdrawn
         self._rng.shuffle(surplus)
+        surplus.sort(key=lambda link: link.connection.name in leaves)
         surplus.sort(key=lambda link: link.connection.withdrawn or not link.connection.established)
         for link in surplus[max(0, (degree + 1) // 2 - kept) :]:
             self._set_flag(link, ListingFlag.WANTED, False)

@@ -133,7 +133,7 @@ class Failover:
         return self._search_hops(relayed, without=relay).hops
 
     def _search_hops(self, level: set[PeerName], *, without: PeerName) -> Relays:
-        seen, adjacent = {self.ourself, without, *level}, True
+        seen, adjacent = {self.ourself, without, *level, *self._router.routes.leaves}, True
         next_hops = self._router.routes.unicast
         while level:
             level = {other for peer in level for other in self._router.routes.list_neighbours(peer)} - seen

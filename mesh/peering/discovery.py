@@ -23,6 +23,7 @@ class Discovery:
     def __init__(self, router: LocalRouter, context: Context) -> None:
         self._connections, self._topology, self._config = router.connections, router.topology, router.config
         self._neighbours, self._density, self._awaited = router.neighbours, router.density, router.awaited
+        self._routes = router.routes
         _, self._rng, self._timing, self._limits, _ = context
         # With a limited degree: the peer for which each discovered address was chosen.
         self.chosen: dict[str, PeerName] = {}
@@ -58,11 +59,13 @@ class Discovery:
 
     def missing_neighbours(self) -> int:
         """With a limited degree, how many peers to dial now: half of the shortfall, since others dial us too."""
-        return ((self._density.degree or 0) - len(self._neighbours) + 1) // 2
+        relays = len(self._neighbours) - len(self._neighbours.keys() & self._routes.leaves)
+        return ((self._density.degree or 0) - relays + 1) // 2
 
     def has_room(self, name: PeerName) -> bool:
-        """Whether a peer with our degree would accept another neighbour, with a margin for races."""
-        return self.degree_of(name) < (self._density.degree or 0) * self._limits.degree_slack - _SPARE_SLOTS
+        """Whether a peer relays, and with our degree would accept another neighbour, with a margin for races."""
+        most = (self._density.degree or 0) * self._limits.degree_slack - _SPARE_SLOTS
+        return self.degree_of(name) < most and name not in self._routes.leaves
 
     def peers_by_host(self, names: set[PeerName]) -> dict[str, PeerName]:
         """The peers by the hosts of their links. These are remembered, since a search decodes the links of all."""

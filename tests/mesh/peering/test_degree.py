@@ -100,3 +100,16 @@ def test_router_decodes_no_links_while_its_undialled_direct_peers_stay_the_same(
     joiner.connect(leaves)
     network.clock.run(30)
     assert len(joiner.router.connections) < len(leaves) and not searches.called
+
+
+def test_neighbours_that_relay_nothing_do_not_count_towards_the_degree() -> None:
+    network = Network()
+    hub, guests = make_star(network, 3)
+    joiner = network.add(20, mesh_degree=3, discovery=False)
+    for guest in guests:
+        guest.connect([joiner])
+    assert network.clock.run(30, lambda: len(joiner.router.neighbours) == 3 and network.agree())
+    search, names = joiner.router.connection_maker.discovery, [node.router.ourself for node in (hub, *guests)]
+    assert search.missing_neighbours() == 0 and all(map(search.has_room, names))
+    joiner.router.routes.leaves = frozenset(names[1:])
+    assert search.missing_neighbours() == 2 and list(filter(search.has_room, names)) == names[:1]

@@ -79,6 +79,7 @@ class Confinement(Component):
         if (leaves := frozenset(self._listed)) != router.routes.leaves:
             router.routes.leaves = leaves
             router.request_routes()
+            router.connection_maker.request_search()
         others = [each for each in self._members.list_valid() if each.peer in leaves and each.peer != router.ourself]
         core.bindings.table.ignore_hosts({each.peer for each in others})
         if core.dns is not None:
