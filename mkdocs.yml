@@ -57,6 +57,7 @@ nav:
       - Sites and NAT: docs/hosts/sites.md
       - Routing and BGP: docs/hosts/routing.md
       - Access rules: docs/hosts/access.md
+      - Invite a contractor: docs/hosts/contractor.md
   - Kubernetes:
       - Install and uninstall: docs/kubernetes/install.md
       - Operate: docs/kubernetes/operating.md

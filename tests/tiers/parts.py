@@ -70,7 +70,7 @@ _PATTERNS = (
     ("restarts", _in("e2e", "restart_*"), "mesh sleeve dns weave_py/router/links"),
     ("transfers", _in("e2e", "transfers"), "sleeve"),
     ("guards", _in("e2e", "local_senders raw_sockets forged_frames host_firewall"), "fastdp weave_py/router/bridge"),
-    ("host-keys", _in("e2e", "host_keys revocation members"), "mesh weave_py/hosts/membership"),
+    ("host-keys", _in("e2e", "host_keys revocation members guests"), "mesh weave_py/hosts/membership"),
     ("outages", _in("e2e", "absent_router return healing failover"), "mesh fastdp"),
     ("sites", _in("e2e", "sites") + _in("", "docs_sites"), "mesh"),
     (
