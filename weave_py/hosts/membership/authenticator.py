@@ -3,8 +3,8 @@
 Each end signs its role, both ephemeral keys and the session key, as in the station-to-station protocol.
 
 The revocations are a set that only grows, and of the documents the newest counts. Every new link gets both, and every
-link gets each change: ordinary gossip reaches only some neighbours, and a broadcast tree may lead through the revoked
-host.
+link learns of each change: ordinary gossip reaches only some neighbours, and a broadcast tree may lead through the
+revoked host.
 Source: docs/protocol/host-keys.md.
 """
 
@@ -16,9 +16,9 @@ from mesh.base.interfaces import Gossiper
 from mesh.base.names import PeerName
 from mesh.router import Router
 from mesh.session.connection import Connection
-from mesh.session.messages import Tag, encode_gossip
+from mesh.session.messages import Tag, encode_gossip, encode_gossip_unicast
 from mesh.session.signatures import SIGNATURE_BYTES, PrivateKey, verify_signature
-from weave_py.hosts.membership.document import Document, verify_document
+from weave_py.hosts.membership.document_replica import DocumentReplica
 from weave_py.hosts.membership.statements import (
     Credentials,
     Revocation,
@@ -31,37 +31,9 @@ from weave_py.router.links.problems.failures import KeyRefusal
 
 # Each channel has the name of its subject in the routers' digests.
 CHANNEL, DOCUMENT_CHANNEL, FEATURE = "revocations", "members", "Host"
+# The feature of a router that stores documents. Other routers only relay them.
+_RANKS = "DocumentRanks"
 _LINK_CONTEXT = b"weave host link 1\0"
-
-
-class DocumentReplica(Gossiper):
-    """The newest document that a router has seen. `spread` sends a new one to all neighbours."""
-
-    def __init__(self, authority: bytes, spread: Callable[[bytes], None]) -> None:
-        self._authority, self._spread = authority, spread
-        self.newest = Document()
-        # Called after two documents were compared, with the older one.
-        self.on_merged: Callable[[Document], None] = lambda superseded: None
-
-    def on_gossip(self, message: bytes) -> None:
-        self.merge(message)
-
-    def on_unicast(self, sender: PeerName, message: bytes) -> None:
-        self.merge(message)
-
-    def merge(self, encoded: bytes) -> None:
-        """Adopt a document, unless it is invalid or of another authority."""
-        if encoded != self.newest.encoded and (document := verify_document(self._authority, encoded)):
-            self.adopt(document)
-
-    def adopt(self, document: Document) -> None:
-        """Keep and spread a valid document if it is the newest."""
-        if document is self.newest:
-            return
-        if document.rank > self.newest.rank:
-            self.newest, document = document, self.newest
-            self._spread(self.newest.encoded)
-        self.on_merged(document)
 
 
 class KeyAuthenticator(Gossiper):
@@ -79,7 +51,7 @@ class KeyAuthenticator(Gossiper):
         self.on_revoked: Callable[[Revocation], None] = lambda revocation: None
         # Called for each new link, before its data paths exist.
         self.on_authenticated: Callable[[], None] = lambda: None
-        self.documents = DocumentReplica(self._authority, lambda new: self._review_links({DOCUMENT_CHANNEL: new}))
+        self.documents = DocumentReplica(self._authority, self)
         router.sign_session, router.authenticate_peer = self._sign_session, self._authenticate_peer
 
     @property
@@ -101,7 +73,7 @@ class KeyAuthenticator(Gossiper):
 
     def _sign_session(self, session_key: bytes, outbound: bool, ephemeral_keys: bytes) -> dict[str, str]:
         signature = self._key.sign(_LINK_CONTEXT, bytes((outbound,)) + ephemeral_keys + session_key)
-        return {FEATURE: b64encode(signature + self._certificate.encoded).decode()}
+        return {FEATURE: b64encode(signature + self._certificate.encoded).decode(), _RANKS: "1"}
 
     def _authenticate_peer(self, connection: Connection) -> None:
         """Raises RefusalError."""
@@ -153,6 +125,22 @@ class KeyAuthenticator(Gossiper):
         if self.is_revoked:
             return RefusalError(KeyRefusal.OWN_REVOKED)
         return RefusalError(KeyRefusal.REVOKED) if key in self.revocations else None
+
+    # --- documents ---
+
+    def send_to_all(self, document: bytes, rank: bytes) -> None:
+        for link in list(self._links):
+            if rank and link.features is not None and _RANKS in link.features.raw:
+                self._send_unicast(link, rank)
+            else:
+                link.send(Tag.GOSSIP, encode_gossip(DOCUMENT_CHANNEL, self._router.ourself, document))
+
+    def send_to(self, peer: PeerName, message: bytes) -> None:
+        if link := next((link for link in self._links if link.name == peer and not link.closed), None):
+            self._send_unicast(link, message)
+
+    def _send_unicast(self, link: Connection, message: bytes) -> None:
+        link.send(Tag.GOSSIP_UNICAST, encode_gossip_unicast(DOCUMENT_CHANNEL, self._router.ourself, link.name, message))
 
     # --- revocations ---
 

@@ -92,7 +92,7 @@ def verify_document(authority: bytes, encoded: bytes) -> Document | None:
         members = {each.id: each for each in map(_decode_member, _require(content.pop("members"), list))}
     except (ValueError, KeyError, RecursionError, InvalidPeerNameError, MembershipError):
         return None
-    return Document(serial, members, content, encoded) if serial > 0 else None
+    return Document(serial, members, content, encoded) if 0 < serial < 1 << 64 else None
 
 
 def merge_members(members: Members, others: Iterable[Member]) -> None:

@@ -12,6 +12,7 @@ from tests.weave_py.hosts.membership.test_authenticator import AUTHORITY, OTHER_
 from weave_py.hosts.membership import document as documents
 from weave_py.hosts.membership.authority import Authority
 from weave_py.hosts.membership.document import Document, Member, sign_document, verify_document
+from weave_py.hosts.membership.document_replica import DocumentReplica
 from weave_py.hosts.membership.members.groups import confirm_guest_addresses, parse_groups, regroup_members
 from weave_py.hosts.membership.members.listing import Presence, describe_members, map_reserved_names
 from weave_py.hosts.membership.members.signer import drop_withdrawn, plan_members, rename_member, sign_members
@@ -223,3 +224,20 @@ def test_authority_confirms_only_a_guests_own_address(before, claimed, owners, c
     members = {HUB.id: HUB, guest.id: presence.update(guest)}
     members = confirm_guest_addresses(members, (), presence, lambda peer, text: () if text == "10.33.0.1" else (text,))
     assert members == {HUB.id: HUB, guest.id: guest._replace(addresses=confirmed)}
+
+
+@pytest.mark.parametrize("is_signer", [True, False])
+def test_full_mesh_takes_few_copies_of_a_document_for_each_host(monkeypatch, is_signer):
+    mesh, copies = Mesh(), []
+    for number in range(1, 13):
+        mesh.start(number, *range(1, number))
+    mesh.clock.run(1)
+    merge, encoded, first = DocumentReplica.merge, create_version(1), mesh.authenticators[1].documents
+    monkeypatch.setattr(DocumentReplica, "merge", lambda self, message: copies.append(merge(self, message)))
+    if is_signer:
+        first.publish(verify_document(AUTHORITY.public, encoded))
+    else:
+        merge(first, encoded)
+    mesh.clock.run(1)
+    assert {each.documents.newest.encoded for each in mesh.authenticators.values()} == {encoded}
+    assert len(copies) <= 3 * 11

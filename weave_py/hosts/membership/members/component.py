@@ -6,6 +6,7 @@ import json
 import time
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Collection, Mapping
+from functools import reduce
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -78,7 +79,7 @@ class MemberList(Component):
         self._superseded: Members = {}
         # For each section of a feature, how two versions of it merge; and what the losing documents had in them.
         self.mergers: dict[str, Callable[[object, object], object]] = {}
-        self._superseded_sections: dict[str, object] = {}
+        self._superseded_sections: list[Mapping[str, object]] = []
         # These are called after a change of the document, and after a revocation.
         self.observers: list[Callable[[], None]] = [self._reserve_names]
         self._signer = Reconciler("members", self._update_document, core.log, interval=self._choose_interval)
@@ -107,7 +108,7 @@ class MemberList(Component):
 
     def _on_merged(self, superseded: Document) -> None:
         merge_members(self._superseded, superseded.members.values())
-        self._superseded_sections = self._merge_sections(self._superseded_sections, superseded.sections)
+        self._superseded_sections.append(superseded.sections)
         self._signer.wake()
         self._stored.wake()
         previous = self._get_own_name()
@@ -288,7 +289,7 @@ class MemberList(Component):
         async with self._signing:
             self._authority = authority = await asyncio.to_thread(self._read_authority)
             superseded, self._superseded = self._superseded, {}
-            superseded_sections, self._superseded_sections = self._superseded_sections, {}
+            superseded_sections, self._superseded_sections = self._superseded_sections, []
             if authority is None:
                 return
             newest, revoked = self._replica.newest, self._authenticator.revocations
@@ -303,13 +304,13 @@ class MemberList(Component):
                 unissued=book.unissued,
                 withdrawn=book.list_withdrawn(),
             )
-            sections = self._merge_sections(newest.sections, superseded_sections)
+            sections = reduce(self._merge_sections, superseded_sections, dict(newest.sections))
             try:
                 members, sections = edit(members), edit_sections(sections)
             finally:
                 if presence.owners:
                     members = confirm_guest_addresses(members, revoked, presence, self._list_own_forms)
-                self._replica.adopt(signer.sign_members(authority, newest, members, sections, revoked))
+                self._replica.publish(signer.sign_members(authority, newest, members, sections, revoked))
 
     # --- HTTP ---
 
