@@ -92,19 +92,19 @@ class RouteTables(RouteRequests):
                 routes += [(_parse_route(reply), reply) for reply in replies if reply[0] == family]
         return [row for row in routes if table in (0, row[0].table) and protocol in (0, row[0].protocol)]
 
-    def update_routes(self, present: Collection[NextHopRoute], wanted: Collection[NextHopRoute]) -> bool:
-        """Turn the present routes into the wanted ones, and return whether they differed.
+    def update_routes(self, present: Collection[NextHopRoute], wanted: Collection[NextHopRoute]) -> int:
+        """Turn the present routes into the wanted ones, and return the number of changes.
 
         A route atomically replaces one with the same destination and metric. A missing one (ESRCH) is not an error.
         """
         installed, kept = set(present), {(route.destination, route.metric) for route in wanted}
-        for route in wanted:
-            if route not in installed:
-                self.execute(_RTM_NEWROUTE, _encode_next_hop_route(route), NLM_F_CREATE | NLM_F_REPLACE)
-        for route in present:
-            if (route.destination, route.metric) not in kept:
-                self.try_execute(_RTM_DELROUTE, _encode_next_hop_route(route), tolerate=errno.ESRCH)
-        return installed != set(wanted)
+        added = [route for route in wanted if route not in installed]
+        deleted = [route for route in present if (route.destination, route.metric) not in kept]
+        for route in added:
+            self.execute(_RTM_NEWROUTE, _encode_next_hop_route(route), NLM_F_CREATE | NLM_F_REPLACE)
+        for route in deleted:
+            self.try_execute(_RTM_DELROUTE, _encode_next_hop_route(route), tolerate=errno.ESRCH)
+        return len(added) + len(deleted)
 
     def add_table_route(self, route: TableRoute) -> None:
         """Add a route of a type that has no next hop."""

@@ -172,9 +172,9 @@ class _Chooser:
 
     def exempt_own_networks(self) -> None:
         """Keep a network that this host offers from the gateway of a wider one, which would send its packets back."""
-        routed = [prefix for prefix in self.next_hops if prefix.prefixlen] if self._own_targets else ()
+        lengths = {prefix.prefixlen for prefix in self.next_hops} - {0} if self._own_targets else ()
         for own in filter(None, map(get_prefix, self._own_targets)):
-            if any(own.prefixlen > wider.prefixlen and own.network_address in wider for wider in routed):
+            if any(own.supernet(new_prefix=length) in self.next_hops for length in lengths if length < own.prefixlen):
                 self.next_hops[own] = OWN_ROUTES
 
     def _choose_exit(self, offer: Offer, *, has_ipv6: bool) -> None:

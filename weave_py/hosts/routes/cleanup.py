@@ -11,7 +11,7 @@ from weave_py.shared.runtime.hooks import HAND_BACK, RESET
 def remove_routes() -> tuple[bool, ...]:
     """Remove all that a user of routes has, and return which parts existed. Raises HostError."""
     write_exits(None)
-    return write_rules(None), write_routes({}, 0, None), write_packet_rules(None)
+    return write_rules(None), write_routes({}, 0, None) > 0, write_packet_rules(None)
 
 
 @HAND_BACK.register

@@ -24,6 +24,8 @@ class KernelRoutes:
         self._packet_rules: object = None
         # This grows with each change of one of our nftables tables.
         self.table_changes = 0
+        # The number of routes that this object has written or deleted.
+        self.route_changes = 0
         self._tables: Session = watch_tables(ROUTES.name)
         asyncio.get_running_loop().add_reader(self._tables.fileno(), self._on_tables_changed)
 
@@ -54,8 +56,11 @@ class KernelRoutes:
             except BaseException:
                 self._packet_rules = None
                 raise
-        if previous is not next_hops and await asyncio.to_thread(write_routes, next_hops, view.bridge_index, previous):
-            self._log.info("Updated the routes through the mesh: %d networks", len(next_hops))
+        if previous is not next_hops:
+            count = await asyncio.to_thread(write_routes, next_hops, view.bridge_index, previous)
+            self.route_changes += count
+            if count:
+                self._log.info("Updated the routes through the mesh: %d networks", len(next_hops))
         if previous is None or steering != self._steering:
             await asyncio.to_thread(write_rules, steering)
         self._next_hops, self._steering = next_hops, steering

@@ -163,7 +163,10 @@ class MeshRouting(Component):
             return
         async with self._updating:
             kernel, watch = await self._take_over()
-            if (version := self.core.host_model.read_version(routes=True)) != self._host_version:
+            # Our own changes do not count, or each would make us read all routes again.
+            model = self.core.host_model
+            version = model.read_version(), model.count_route_changes() - kernel.route_changes
+            if version != self._host_version:
                 self.view = await asyncio.to_thread(read_host_view, self.core.settings.bridge)
                 self._host_version = version
                 kernel.suspect_routes()

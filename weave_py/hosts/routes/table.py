@@ -81,8 +81,8 @@ def read_next_hops() -> dict[Prefix, str]:
     return {route.destination: str(route.gateway or "") for route in sorted(routes, key=lambda route: -route.metric)}
 
 
-def write_routes(next_hops: Mapping[Prefix, str], bridge_index: int, previous: Mapping[Prefix, str] | None) -> bool:
-    """Route exactly these networks, and return whether that changed anything. Raises HostError.
+def write_routes(next_hops: Mapping[Prefix, str], bridge_index: int, previous: Mapping[Prefix, str] | None) -> int:
+    """Route exactly these networks, and return the number of changed routes. Raises HostError.
 
     With the `previous` ones, only the difference is written, and the kernel's table is not read.
     """

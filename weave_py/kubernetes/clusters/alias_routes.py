@@ -40,7 +40,7 @@ def write_routes(bridge: str, aliases: Collection[Prefix], next_hops: Collection
                 for alias in aliases
                 if alias.version in by_version
             ]
-        return host.update_routes(_list_own_routes(host), wanted)
+        return host.update_routes(_list_own_routes(host), wanted) > 0
 
 
 def list_next_hops() -> frozenset[NextHop]:

@@ -91,7 +91,7 @@ class HostModel(Component):
     def read_version(self, *, routes: bool = False) -> object:
         """Return a value that stays equal only while interfaces and addresses, and maybe routes, are unchanged."""
         self._read_notifications()
-        return self._interface_version, routes and self._read_route_version()
+        return self._interface_version, routes and self.count_route_changes()
 
     async def read_whole_version(self) -> object:
         """The same for interfaces, addresses, routes and packet rules."""
@@ -108,11 +108,12 @@ class HostModel(Component):
         except (NftError, OSError):
             return RuleVersions(object(), object())
 
-    def _read_route_version(self) -> int:
+    def count_route_changes(self) -> int:
+        """Return the number of changes of routes and routing rules since the first call."""
         if self._routes is None:
             self._routes = Session(socket.NETLINK_ROUTE)
             self._routes.subscribe(*events.ROUTE_GROUPS)
-        self._route_version += self._routes.drain()
+        self._route_version += sum(1 for _ in self._routes.read_notifications())
         return self._route_version
 
     def _on_readable(self, descriptor: int) -> None:
