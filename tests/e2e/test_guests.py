@@ -41,7 +41,6 @@ arp = bytes.fromhex("0001080006040001") + mac + ipv4.packed + bytes(6) + ipv4.pa
 sock.sendto(arp, ("weave", 0x0806, 0, 0, bytes([255] * 6)))
 sock.sendto(build_advertisement(mac, ipv6, False), ("weave", 0x86DD, 0, 0, ALL_NODES_MAC))
 """
-_REGROUP = "from weave_py.hosts.membership.members.regroup import regroup_host; regroup_host('laptop', ['guests'])"
 
 
 def python(program, *arguments):
@@ -76,13 +75,16 @@ def block(shell, match):
 class Site:
     """A hub, a server that records datagrams, an administrator whose host is off, and a laptop with these flags."""
 
-    def __init__(self, shells, flags):
+    def __init__(self, shells, flags, rules):
         self.hub, self.server, self.admin, self.laptop = shells.values()
         run_ok(self.hub, "weave init --ipalloc-range6 auto")
         for name, words in (("server", ""), ("admin", "--group admins"), ("laptop", flags)):
             run_ok(shells[name], invite(self.hub, f"{name} {words}"))
         self.addresses = {name: await_addresses(self.server, name) for name in ("server", "admin", "laptop")}
-        self._macs = {name: read_member(self.hub, name)["Peer"] for name in self.addresses}
+        self.macs = {name: read_member(self.hub, name)["Peer"] for name in self.addresses}
+        if rules:
+            run_ok(self.hub, f"echo '{rules}' | weave access apply -")
+            await_success(self.server, f"weave access explain {self.addresses['admin'][1]} server:8080")
         run_ok(self.admin, "weave stop")
         run_ok(self.server, f"({python(_RECORD)} > /run/received &)")
         self._round = 0
@@ -95,7 +97,7 @@ class Site:
         lines = (line.partition(":") for line in run_ok(self.server, "cat /run/received").split())
         return {text for number, _, text in lines if number == str(self._round)}
 
-    def _await_own_datagrams(self, text):
+    def await_own_datagrams(self, text):
         def arrive():
             self._send(self.addresses["laptop"], text)
             return {f"{text}4", f"{text}6"} <= self._list_received()
@@ -105,36 +107,36 @@ class Site:
     def list_forgeries(self):
         """Return what the laptop has achieved with a borrowed address, a borrowed MAC address, and announcements."""
         self._round += 1
-        self._await_own_datagrams("before")
+        self.await_own_datagrams("before")
         for address in self.addresses["server"]:
             await_success(self.hub, f"ping -c 1 -W 1 {address}")
-            run_ok(self.laptop, f"ip neighbour replace {address} dev weave lladdr {self._macs['server']}")
+            run_ok(self.laptop, f"ip neighbour replace {address} dev weave lladdr {self.macs['server']}")
         for address in self.addresses["admin"]:
             run_ok(self.laptop, f"ip address add {address} dev weave {'nodad' * (':' in address)}")
         self._send(self.addresses["admin"], "address")
         for address in self.addresses["admin"]:
             run_ok(self.laptop, f"ip address delete {address}/{128 if ':' in address else 32} dev weave")
         # The router would undo a change of the bridge's own address.
-        rule = f"udp dport 7000 ether saddr set {self._macs['admin']}"
+        rule = f"udp dport 7000 ether saddr set {self.macs['admin']}"
         run_ok(
             self.laptop, f"nft 'table bridge test {{ chain out {{ type filter hook output priority 0; {rule}; }}; }}'"
         )
         self._send(self.addresses["laptop"], "mac")
         run_ok(self.laptop, "nft delete table bridge test")
         run_ok(self.laptop, python(_ANNOUNCE, *self.addresses["server"]))
-        self._await_own_datagrams("after")
+        self.await_own_datagrams("after")
         achieved = {text for text in self._list_received() if not text.startswith(("before", "after"))}
         for kind, address in zip(("arp", "nd"), self.addresses["server"], strict=True):
-            if self._macs["server"] not in run_ok(self.hub, f"ip neighbour show {address} dev weave"):
+            if self.macs["server"] not in run_ok(self.hub, f"ip neighbour show {address} dev weave"):
                 achieved.add(kind)
             run_ok(self.laptop, f"ip neighbour delete {address} dev weave")
         return achieved
 
 
 @contextlib.contextmanager
-def open_site(flags):
+def open_site(flags, rules=""):
     with open_hosts("hub", "server", "admin", "laptop") as shells:
-        yield Site(shells, flags)
+        yield Site(shells, flags, rules)
 
 
 def test_guest_forges_nothing_on_a_direct_link_through_a_relay_or_over_tcp():
@@ -165,7 +167,7 @@ def test_member_that_becomes_a_guest_loses_its_forgeries_containers_names_and_ro
         await_success(server, "ip route show table all | grep 192.168.7.0/24 && weave dns-lookup db | grep .")
         assert site.list_forgeries() == {"address4", "address6", "mac4", "mac6", "arp", "nd"}
 
-        assert run_ok(hub, python(_REGROUP)) == "laptop is now in guests.\n"
+        assert run_ok(hub, "weave access group laptop guests") == "laptop is now in guests.\n"
         run_ok(hub, "ip neighbour flush dev weave")
         assert site.list_forgeries() == set()
         assert laptop.run(ping_from_box)[0] == 1
@@ -184,6 +186,24 @@ def test_member_that_becomes_a_guest_loses_its_forgeries_containers_names_and_ro
         assert await_addresses(server, "laptop") == site.addresses["laptop"]
         assert json.loads(run_ok(server, "weave report"))["Bindings"]["Contested"] == {}
         run_ok(hub, f"ip neighbour flush dev weave && ping -c 1 -W 5 {address}")
+
+
+def test_absent_administrators_address_passes_the_rules_from_a_member_but_not_from_a_guest():
+    with open_site("", "allow admins -> server tcp:8080\nallow * -> server udp:7000") as site:
+        hub, laptop = site.hub, site.laptop
+        run_ok(site.server, "(python -m http.server -b :: -d /run 8080 > /dev/null 2>&1 &)")
+        requests = []
+        for source, server in zip(site.addresses["admin"], site.addresses["server"], strict=True):
+            # The router would advertise an address on its bridge, which then counts as the laptop's.
+            run_ok(laptop, f"ip address add {source} dev lo")
+            # Even the replies find their way.
+            run_ok(site.server, f"ip neighbour replace {source} dev weave lladdr {site.macs['laptop']}")
+            run_ok(laptop, f"ip neighbour replace {server} dev weave lladdr {site.macs['server']}")
+            requests.append(f"curl -sgm 2 --interface {source} {f'[{server}]' if ':' in server else server}:8080")
+            await_success(laptop, requests[-1])
+        run_ok(hub, "weave access group laptop guests")
+        site.await_own_datagrams("after")
+        assert [laptop.run(request)[0] for request in requests] == [28, 28]
 
 
 def test_members_whose_only_udp_path_passes_a_guest_use_tcp():
