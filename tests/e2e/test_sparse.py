@@ -87,12 +87,16 @@ def count_relayed(testbed: Cluster) -> int:
     return in_kernel + sum(report["Sleeve"]["Counts"].get("core-relayed", 0) for report in reports)
 
 
-@pytest.mark.parametrize(
-    ("has_fastdp", "password", "path"),
-    [(True, None, "fastdp"), (False, "secret", "sleeve"), (True, "secret", "sleeve" if NO_ESP else "fastdp")],
-    ids=["fastdp", "encrypted sleeve", "encrypted fastdp"],
-)
-def test_flow_becomes_direct_within_a_second_and_loses_nothing(has_fastdp, password, path) -> None:
+@pytest.mark.parametrize("path", ["fastdp", "sleeve"])
+def test_flow_becomes_direct_within_a_second_and_loses_nothing(path) -> None:
+    check_first_flow(path, None, has_fastdp=path == "fastdp")
+
+
+def test_encrypted_flow_becomes_direct_within_a_second_and_loses_nothing() -> None:
+    check_first_flow("sleeve" if NO_ESP else "fastdp", "secret", has_fastdp=True)
+
+
+def check_first_flow(path: str, password: str | None, *, has_fastdp: bool) -> None:
     with cluster(fastdp=has_fastdp) as testbed:
         one, other = start_sparse(testbed, password)
         attached, links = containers(testbed), seen_links(read_router(testbed, 1))
