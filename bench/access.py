@@ -1,15 +1,18 @@
 """Measures access rules: the CPU time of `weave access apply` in a large mesh, and that of an allowed stream.
 
-    script/bench access [--only apply|stream] [--rounds N]
+    script/bench access [--only apply|spread|stream] [--rounds N]
 
 apply    Two hosts run, and 998 more are members whose routers are away, each with two containers. The CPU time is
          that of the router and weave-npc, and on the authority also of the command. The limit is 2 s.
+spread   From the request to the authority until ten hosts have confirmed it, and until a connection has ended.
+         The limit is 2 s, for hosts that do not share their CPUs.
 stream   The CPU time of sender, receiver and routers for a stream that the last of 500 lines allows, relative to a
          mesh that has never had rules, and whose bridges bypass netfilter. The limit is 1.05.
 """
 
 import argparse
 import contextlib
+import itertools
 import json
 import os
 import resource
@@ -17,7 +20,7 @@ import socket
 import statistics
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
@@ -27,7 +30,7 @@ from bench.tables import Table, Value, report_tables
 from lab.net import require_root
 from lab.router import Router, socket_in, wait_until
 from mesh.base.names import PeerName
-from tests.e2e.access_mesh import AccessMesh, End, open_mesh
+from tests.e2e.access_mesh import AccessMesh, End, Stream, open_mesh
 from tests.e2e.host_keys import find_authority
 from weave_py.hosts.access.addresses import Owner
 from weave_py.hosts.membership.authority import open_authority
@@ -107,6 +110,31 @@ def measure_apply(rounds: int) -> Table:
     return Table("access-apply", ("CPU seconds of `apply`", "member", "authority"), rows)
 
 
+def measure_spread(rounds: int) -> Table:
+    times: dict[str, list[tuple[float, float]]] = {}
+    with open_mesh(10) as mesh, contextlib.ExitStack() as stack:
+        hub, ports = mesh.testbed.routers[1], itertools.count(5000)
+        changes: dict[str, Callable[[], object]] = {
+            "first rules": partial(hub.post, "/access", "mode=enforce&text="),
+            "a removed line": partial(hub.post, "/access", "mode=enforce&text="),
+            "a removed group": partial(mesh.set_groups, 9, "none"),
+        }
+        for _, (name, change) in itertools.product(range(rounds), changes.items()):
+            mesh.set_groups(9, "admins")
+            mesh.apply(*(("", "off") if name == "first rules" else ("allow admins -> * *",)))
+            stream = Stream(stack, mesh.ends["host9"], mesh.ends["host10"], next(ports))
+            time.sleep(2)
+            began = time.monotonic()
+            change()
+            mesh.await_rules()
+            confirmed = time.monotonic()
+            while any(stream.list_working(0.05)):
+                time.sleep(0.01)
+            times.setdefault(name, []).append((confirmed - began, time.monotonic() - began))
+    rows: list[list[Value]] = [[name, *map(max, zip(*samples, strict=True))] for name, samples in times.items()]
+    return Table("access-spread", ("longest seconds after", "confirmed", "connection ended"), rows)
+
+
 def _time_stream(mesh: AccessMesh, source: End, destination: End) -> float:
     with socket_in(destination.namespace) as listener, socket_in(source.namespace) as sender:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -136,8 +164,9 @@ def _caches_tcp(router: Router) -> bool:
     return bool(router.report()["FlowCache"]["PreviousSysctls"])
 
 
-def _compare_streams(rounds: int, *, fastdp: bool) -> Iterator[list[Value]]:
-    with open_mesh(2, fastdp=fastdp) as plain, open_mesh(2, fastdp=fastdp) as ruled:
+def _compare_streams(rounds: int, path: str, fastdp: bool, encrypts: bool) -> Iterator[list[Value]]:
+    create_mesh = partial(open_mesh, 2, fastdp=fastdp, encrypts=encrypts)
+    with create_mesh() as plain, create_mesh() as ruled:
         for mesh in plain, ruled:
             for number, name in (1, "app"), (2, "db"):
                 mesh.attach(number, name)
@@ -151,23 +180,24 @@ def _compare_streams(rounds: int, *, fastdp: bool) -> Iterator[list[Value]]:
             for number in range(rounds):
                 for mesh in (plain, ruled) if number % 2 else (ruled, plain):
                     times[mesh].append(_time_stream(mesh, *(mesh.ends[name] for name in names)))
-            yield [f"{kind}, {'fastdp' if fastdp else 'sleeve'}", *estimate_ratio(times[ruled], times[plain])]
+            yield [f"{kind}, {path}", *estimate_ratio(times[ruled], times[plain])]
 
 
 def measure_stream(rounds: int) -> Table:
     # On one CPU, the kernel's work for a packet is charged to one of the measured processes.
     os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
-    rows = [row for fastdp in (True, False) for row in _compare_streams(rounds, fastdp=fastdp)]
+    paths = ("default flags", True, True), ("unencrypted fastdp", True, False), ("--no-fastdp", False, True)
+    rows = [row for path in paths for row in _compare_streams(rounds, *path)]
     return Table("access-stream", ("stream between", "CPU time with rules", "±"), rows)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", choices=("apply", "stream"))
-    parser.add_argument("--rounds", type=int, help="default: 3 for apply, 30 for stream")
+    parser.add_argument("--only", choices=("apply", "spread", "stream"))
+    parser.add_argument("--rounds", type=int, help="default: 30 for stream, else 3")
     options = parser.parse_args()
     require_root()
-    parts = {"apply": (measure_apply, 3), "stream": (measure_stream, 30)}
+    parts = {"apply": (measure_apply, 3), "spread": (measure_spread, 3), "stream": (measure_stream, 30)}
     chosen = (part for name, part in parts.items() if options.only in (None, name))
     report_tables(*(measure(options.rounds or rounds) for measure, rounds in chosen))
 

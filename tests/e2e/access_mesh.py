@@ -147,10 +147,14 @@ class AccessMesh:
 
 
 @contextlib.contextmanager
-def open_mesh(count: int, *flags: str, fastdp: bool = False, is_chain: bool = False) -> Iterator[AccessMesh]:
+def open_mesh(
+    count: int, *flags: str, fastdp: bool = False, encrypts: bool = False, is_chain: bool = False
+) -> Iterator[AccessMesh]:
     with cluster(ipam=RANGE, dns=True, fastdp=fastdp) as testbed:
         # Without ESP, which a kernel may lack, only trusted links use fastdp.
-        flags += ("--trusted-subnets=0.0.0.0/0", "--keys-optional") * fastdp + ("--no-discovery",) * is_chain
+        flags += ("--trusted-subnets=0.0.0.0/0", "--keys-optional") * (fastdp and not encrypts) + (
+            "--no-discovery",
+        ) * is_chain
         mesh = AccessMesh(testbed, (*flags, "--ipalloc-init=consensus=1"), is_chain)
         for number in range(1, count + 1):
             # This is so on a host without br_netfilter.

@@ -3,13 +3,16 @@
 import contextlib
 import json
 import re
+import select
+import socket
+import time
 from random import Random
 
 import pytest
 
 from lab.net import inside, run, run_ip
 from lab.releases import LATEST_RELEASE
-from lab.router import wait_until
+from lab.router import socket_in, wait_until
 from tests.e2e.access_mesh import Attempt, End, Stream, await_answered, list_answered, open_mesh, prepare_probes
 from tests.e2e.host_keys import find_key
 from tests.releases import require_release
@@ -110,6 +113,34 @@ def test_commands_audit_enforce_refuse_and_remove_rules():
         assert mesh.weave(1, "access", "off") == (0, "Everything is allowed on 3 of 3 hosts.\n")
         await_answered(attempts, set(attempts))
         assert "weave_npc" not in mesh.list_tables(2) and not run("ps", "--no-headers", str(npc), check=False)
+
+
+def test_broadcast_and_multicast_reach_only_the_receivers_that_a_line_names():
+    with open_mesh(3) as mesh, contextlib.ExitStack() as stack:
+        populate(mesh)
+        mesh.apply("allow container:app@host3 -> container:db,host1 udp:5353")
+        app, receivers = mesh.ends["app"], {}
+        for name in "db", "web", "host1", "host2":
+            receivers[name] = sock = stack.enter_context(socket_in(mesh.ends[name].namespace, socket.SOCK_DGRAM))
+            membership = b"".join(map(socket.inet_aton, ("239.1.1.1", mesh.ends[name].addresses[0])))
+            sock.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, membership)
+            sock.bind(("", 5353))
+        sender = stack.enter_context(socket_in(app.namespace, socket.SOCK_DGRAM))
+        sender.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
+        for group in "239.1.1.1", "10.47.255.255":
+            received = set()
+
+            def has_arrived(group=group, received=received):
+                sender.sendto(group.encode(), (group, 5353))
+                time.sleep(0.2)
+                for name, sock in receivers.items():
+                    while select.select([sock], [], [], 0)[0]:
+                        received.update([name] * (sock.recv(99) == group.encode()))
+                return received >= {"db", "host1"}
+
+            for _ in range(3):
+                wait_until(f"{group} arrives", has_arrived, 10)
+            assert received == {"db", "host1"}, group
 
 
 def publish_port(mesh):

@@ -5,6 +5,7 @@ Until a mesh has rules, this only answers queries. The code that enforces them i
 
 import asyncio
 import json
+import re
 import time
 from collections.abc import Collection
 from ipaddress import ip_address
@@ -143,7 +144,10 @@ class AccessRules(Component):
             obstacle = "it is a Kubernetes node, where only NetworkPolicies apply"
         if self._enforcement is None:
             return Status(self._members.serial, self._version.time, "", obstacle)
-        return Status(*self._enforcement.in_force, self._unreadable.error or self._enforcement.fault, obstacle)
+        fault = self._unreadable.error or self._enforcement.fault
+        if self._core.dns is None and re.search(r"(?im)^[^#\n]*container:\w", self._version.text):
+            fault = fault or "it has --no-dns, so it knows no container's name"
+        return Status(*self._enforcement.in_force, fault, obstacle)
 
     # --- HTTP ---
 

@@ -36,7 +36,7 @@ _NOT_ENFORCED = ProblemType(
 )
 # weave-npc is asked for its faults this often, and is replaced if an answer takes as long.
 _CHECK_INTERVAL_S = 30.0
-_RETRY_S, _EXIT_TIMEOUT_S = 0.5, 3.0
+_RETRY_S, _EXIT_TIMEOUT_S = 1.0, 3.0
 _MAX_LINE_BYTES = 16 << 20
 # All owners are written at once, so a larger mesh stores them less often.
 _STORE_DELAY_S, _STORE_DELAY_PER_ADDRESS_S = 0.5, 0.005
@@ -114,11 +114,12 @@ class Enforcement:
         self._store_owners = store_owners
         self._npc: NpcProcess | None = None
         self._npc_fault = Problem(_NOT_ENFORCED, core.log, "weave-npc")
-        # The serial number of the document, and the rules: as they should be, and as weave-npc has them.
+        # The serial number of the document, and the rules.
         self._wanted = 0, Version()
-        self._sent: tuple[int, Version] | None = None
         # That serial number and the rules' time, as the kernel has them.
         self.in_force = 0, 0
+        # The rules that weave-npc has; None if the members may have changed since.
+        self._sent: Version | None = None
 
     @property
     def fault(self) -> str:
@@ -156,7 +157,7 @@ class Enforcement:
         if changes := self.addresses.update():
             self._store_owners(_STORE_DELAY_S + _STORE_DELAY_PER_ADDRESS_S * len(self.addresses.owners))
         if version.is_on:
-            await self._update_npc(changes)
+            await self._update_npc(version, changes)
         elif self.in_force[1] != version.time:
             await self.stop()
             await asyncio.to_thread(remove_rules, self._core.settings.bridge)
@@ -165,14 +166,14 @@ class Enforcement:
         if wanted == self._wanted:
             self._core.router.hold_new_links(False)
 
-    async def _update_npc(self, changes: Mapping[bytes, Owner | None]) -> None:
+    async def _update_npc(self, version: Version, changes: Mapping[bytes, Owner | None]) -> None:
         if is_new := self._npc is None or self._npc.has_ended:
             self._npc = await self._start_npc()
         assert self._npc is not None
         owners = self.addresses.owners if is_new else changes
         request: dict[str, object] = {"addresses": {address.hex(): owner for address, owner in owners.items()}}
-        if is_new or self._sent != self._wanted:
-            self._sent = _, version = self._wanted
+        if is_new or version != self._sent:
+            self._sent = version
             request |= {"rules": version, "hosts": self._members.map_groups(), "routed": self._list_routed()}
         try:
             response = await self._npc.ask(request)

@@ -129,7 +129,7 @@ def find_dropping_forward_chains(host: CheckedHost) -> Iterator[Finding]:
     """Forward chains whose default is to drop, and rules that cut off containers."""
     ipv6 = bool(host.sections.get("IPAM", {}).get("Range6"))
     try:
-        is_node = "Cluster" in host.sections or POLICY.exists()
+        is_node = "Cluster" in host.sections or ("HostKeys" not in host.sections and POLICY.exists())
         blockages = describe_blocking_chains(host.bridge, ipv6=ipv6, is_node=is_node)
     except NftError:
         # The kernel has no nftables, which the feature probe reports.
