@@ -37,7 +37,7 @@ class FetchedPods:
             self._fetched = {key: pod for key, pod in self._fetched.items() if self._is_fetched(key)}
             for key, pod in list(self._fetched.items()):
                 with contextlib.suppress(KubeError, TimeoutError):
-                    present = await _fetch_pod(self._client, key)
+                    present = await fetch_pod(self._client, key)
                     if (present is None or present.uid != pod.uid) and self._model.pods.get(key) is pod:
                         self._model.delete_pod(key)
                         self._on_change()
@@ -54,7 +54,7 @@ class FetchedPods:
         """Whether the API server shows a fetched or awaited pod on this node, and the watch's cache does not."""
         with contextlib.suppress(KubeError, TimeoutError):
             for key in {*awaited, *filter(self._is_fetched, self._fetched)}:
-                pod = await _fetch_pod(self._client, key) if self._client else None
+                pod = await fetch_pod(self._client, key) if self._client else None
                 seen = watched.get(key)
                 if pod and pod.node == self._node and (seen is None or (seen.uid, seen.node) != (pod.uid, pod.node)):
                     return True
@@ -65,7 +65,7 @@ class FetchedPods:
         if self._client is None or self._is_local(key, uid):
             return
         try:
-            pod = await _fetch_pod(self._client, key)
+            pod = await fetch_pod(self._client, key)
         except (KubeError, TimeoutError) as error:
             if isinstance(error, KubeError) and error.status:
                 raise
@@ -78,7 +78,7 @@ class FetchedPods:
             self._on_change()
 
 
-async def _fetch_pod(client: KubeClient, key: PodKey) -> Pod | None:
+async def fetch_pod(client: KubeClient, key: PodKey) -> Pod | None:
     """Read a pod from the API server; None if there is no such pod. Raises KubeError, TimeoutError."""
     try:
         async with asyncio.timeout(TIMING.pod_fetch_timeout):

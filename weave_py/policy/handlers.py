@@ -30,7 +30,7 @@ from weave_py.policy.model.traffic import Direction
 from weave_py.policy.model.verdict import PolicyConnection, PolicyExemption, Side, Verdict
 from weave_py.policy.names.service import EgressNames
 from weave_py.policy.node import NodeMonitor
-from weave_py.policy.operands import Operands, assume_lookup, expand_operands
+from weave_py.policy.operands import Operands, add_undescribed_pods, assume_lookup, expand_operands
 from weave_py.policy.publisher import AddressPublisher
 from weave_py.policy.review import orient_flow
 from weave_py.policy.server import Answer, Request, RequestError
@@ -235,6 +235,7 @@ class RequestHandlers:
         if not all(isinstance(argument, str) for argument in arguments):
             raise QueryError("source, destination and port must be strings")
         source, destination, port = map(str, arguments)
+        model = await add_undescribed_pods(model, self._client, source, destination)
         return [
             (operands, replace(query, notes=(*query.notes, *operands.notes)))
             for operands in await expand_operands(model, self._client, Operands(source, destination, port))

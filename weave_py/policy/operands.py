@@ -6,12 +6,14 @@ shop/front  'example.org (192.0.2.1)'  443 an address, as if the source had look
 """
 
 import asyncio
+import contextlib
 import copy
 import re
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from weave_py.policy.explain.query import BACKEND, QueryError
+from weave_py.policy.fetched_pods import fetch_pod
 from weave_py.policy.flows.evaluation import WorkloadIndex
 from weave_py.policy.model.cluster import Model
 from weave_py.policy.model.objects import Pod, pack_address
@@ -25,6 +27,7 @@ from weave_py.shared.kube_api.resource import Object
 SERVICE = "service:"
 # `flows` and `explain` print an address after a name.
 _NAME_WITH_ADDRESS = re.compile(r"(?:node |cluster )?(\S+) \((\S+)\)")
+_POD_NAME = re.compile(r"[a-z0-9-]+/[a-z0-9][a-z0-9.-]*")
 _MAX_COMBINATIONS = 32
 
 
@@ -36,6 +39,18 @@ class Operands(NamedTuple):
     port: str
     notes: tuple[str, ...] = ()
     name: str = ""  # the DNS name of the destination
+
+
+async def add_undescribed_pods(model: Model, client: KubeClient, *arguments: str) -> Model:
+    """Return a model with the named pods that have not started or have finished, which no node describes."""
+    names = () if model.watched_nodes is None else (one.removeprefix(BACKEND) for one in arguments)
+    for key in map(_make_key, filter(_POD_NAME.fullmatch, names)):
+        if key[0] in model.namespaces and key not in model.pods:
+            with contextlib.suppress(KubeError, TimeoutError):
+                if (pod := await fetch_pod(client, key)) and (pod.finished or not pod.addresses):
+                    model = copy.copy(model)
+                    model.pods = {**model.pods, key: pod}
+    return model
 
 
 async def expand_operands(model: Model, client: KubeClient, given: Operands) -> list[Operands]:

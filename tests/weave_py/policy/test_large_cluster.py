@@ -147,6 +147,10 @@ def test_cluster_becomes_large_and_small_again_without_a_change_of_rules(place: 
     for source, verdict in (("shop/web2", "allow"), ("shop/other", "deny")):
         request = {"ask": "explain", "source": source, "destination": "shop/db", "port": "http"}
         assert {one["verdict"] for one in place.daemons[3].ask(request)["answer"]} == {verdict}
+    place.put_pod("shop/job", 2, phase="Succeeded", podIP="10.32.9.9")
+    place.put_pod("shop/pending", 2)
+    for source, text in (("shop/job", "has finished"), ("shop/pending", "has no address yet")):
+        assert text in str(place.daemons[3].ask({**request, "source": source}))
     assert place.list_pod_requests(since) == set()
     place.daemons[1].stop()
     place.daemons[1].start()

@@ -114,7 +114,7 @@ class Publications:
 
     def is_large(self, sparse_above: float) -> bool:
         """Whether the cluster has enough Nodes for a sparse mesh. Unlike peers, no node can invent those."""
-        return len(self._nodes) > (sparse_above * 3 // 4 if self._describing_nodes else sparse_above)
+        return len(self._nodes) > (sparse_above * 0.75 if self._describing_nodes else sparse_above)
 
     def list_nodes(self) -> Collection[str]:
         return self._nodes.keys()
