@@ -2,16 +2,21 @@
 
 import json
 from collections.abc import Iterable
+from dataclasses import dataclass
+from functools import cache
+from typing import ClassVar
 
 from bench.machine import ROOT
-from bench.node.layout import Pod, locate_node, name_node
+from bench.node.layout import API_PORT, REAL_NODE, Pod, locate_node, name_node
+from lab.net import run
 from tests.weave_py.shared.kube_api.objects import Change, Objects
-from weave_py.shared.kube_api.resource import POD_ADDRESSES, Object
+from tests.weave_py.shared.kube_api.patches import Selector
+from tests.weave_py.shared.kube_api.resources import Resource
+from weave_py.shared.kube_api.resource import Object
 
 _VECTORS = ROOT / "tests/vectors/kube-api"
 _NODE = json.loads((_VECTORS / "06-nodes-list.json").read_text())["response"]["body"]["items"][0]
 BOOT_ID = _NODE["status"]["nodeInfo"]["bootID"]
-PODS_IN_MESH = {POD_ADDRESSES: json.dumps({"boot": BOOT_ID, "mesh": True})}
 _EVENTS = json.loads((_VECTORS / "43-watch-pods-from-rv.json").read_text())["lines"]
 # The states of one pod, from its creation to the last one before its removal.
 _POD_STATES = [event["object"] for _, event in _EVENTS if event["object"]["metadata"].get("name") == "p1"][:-1]
@@ -19,6 +24,52 @@ _POD_STATES = [event["object"] for _, event in _EVENTS if event["object"]["metad
 SCHEDULED, STARTED, TERMINATING, ENDED = (0, 1, 2), (3, 4), (5, 6), (7, 8)
 RUNNING = STARTED[-1:]
 _MAX_HISTORY = 100_000
+
+
+def build_pod(pod: Pod, index: int) -> Object:
+    """Return a pod's document in the state with this index. Each team has labels of its own."""
+    state, host = _POD_STATES[index], locate_node(pod.node)
+    metadata = state["metadata"] | {"name": pod.name, "namespace": pod.namespace, "uid": pod.uid}
+    metadata["labels"] = _build_labels(pod.team)
+    spec, status = dict(state["spec"]), dict(state["status"])
+    if "nodeName" in spec:
+        spec["nodeName"] = name_node(pod.node)
+    if "hostIP" in status:
+        status |= {"hostIP": host, "hostIPs": [{"ip": host}]}
+    if "podIP" in status:
+        status |= {"podIP": str(pod.addresses[0]), "podIPs": [{"ip": str(address)} for address in pod.addresses]}
+    return {"metadata": metadata, "spec": spec, "status": status}
+
+
+@cache
+def _build_labels(team: int) -> dict[str, str]:
+    return {
+        "app.kubernetes.io/name": "web",
+        "app.kubernetes.io/instance": f"web-{team}",
+        "pod-template-hash": "7d4b9c8f6d",
+    }
+
+
+def count_sent_bytes() -> None:
+    """Have the kernel count what the API server sends."""
+    rule = f"type filter hook output priority 0; tcp sport {API_PORT} counter"
+    run("nft", "-f", "-", stdin=f"table ip api {{ chain output {{ {rule}; }}; }}\n")
+
+
+def read_sent_bytes() -> int:
+    return int(run("nft", "list table ip api").partition(" bytes ")[2].split()[0])
+
+
+@dataclass(frozen=True, slots=True)
+class RemotePodChange(Change):
+    """A change of another node's pod. `sent` counts the events that watches have made of all such changes."""
+
+    sent: ClassVar[int] = 0
+
+    def event(self, selects: Selector, resource: Resource) -> Object | None:
+        event = Change.event(self, selects, resource)
+        RemotePodChange.sent += event is not None
+        return event
 
 
 class ClusterObjects(Objects):
@@ -29,28 +80,17 @@ class ClusterObjects(Objects):
         spec: Object = {"podSelector": {}, "ingress": [{"from": [{"podSelector": {}}]}]}
         self.put("networkpolicies", {"metadata": {"namespace": f"team-{team}", "name": "own"}, "spec": spec})
 
-    def write_node(self, number: int, annotations: dict[str, str], *, is_ready: bool = True) -> None:
+    def write_node(self, number: int, annotations: dict[str, str]) -> None:
         name = name_node(number)
         annotations = _NODE["metadata"]["annotations"] | annotations
         labels = _NODE["metadata"]["labels"] | {"kubernetes.io/hostname": name}
         metadata = _NODE["metadata"] | {"name": name, "uid": name, "labels": labels, "annotations": annotations}
         status = _NODE["status"] | {"addresses": [{"type": "InternalIP", "address": locate_node(number)}]}
-        if not is_ready:
-            status["conditions"] = [{"type": "Ready", "status": "False"}]
         self._write_document("nodes", {"metadata": metadata, "spec": {}, "status": status})
 
     def write_pod(self, pod: Pod, states: Iterable[int]) -> None:
-        host, addresses = locate_node(pod.node), [{"ip": str(address)} for address in pod.addresses]
-        for state in (_POD_STATES[index] for index in states):
-            metadata = state["metadata"] | {"name": pod.name, "namespace": pod.namespace, "uid": pod.uid}
-            spec, status = dict(state["spec"]), dict(state["status"])
-            if "nodeName" in spec:
-                spec["nodeName"] = name_node(pod.node)
-            if "hostIP" in status:
-                status |= {"hostIP": host, "hostIPs": [{"ip": host}]}
-            if "podIP" in status:
-                status |= {"podIP": addresses[0]["ip"], "podIPs": addresses}
-            self._write_document("pods", {"metadata": metadata, "spec": spec, "status": status})
+        for state in states:
+            self._write_document("pods", build_pod(pod, state))
 
     def _write_document(self, plural: str, document: Object) -> None:
         resource, metadata = self.resource(plural), document["metadata"]
@@ -60,3 +100,9 @@ class ClusterObjects(Objects):
         before, stored[key] = stored.get(key), document
         self._publish_change(resource, Change(self._version, before, document))
         del self._history[resource][:-_MAX_HISTORY]
+
+    def _publish_change(self, resource: Resource, change: Change) -> None:
+        spec = (change.after or change.before or {}).get("spec", {})
+        if resource.plural == "pods" and spec.get("nodeName", name_node(REAL_NODE)) != name_node(REAL_NODE):
+            change = RemotePodChange(change.version, change.before, change.after)
+        super()._publish_change(resource, change)

@@ -13,6 +13,8 @@ REAL_NODE, NODE_NAMESPACE = 1, "node"
 HOSTS, POD_RANGE, POD_RANGE6 = IPv4Network("10.100.0.0/16"), IPv4Network(RANGE), IPv6Network("fd32::/64")
 GATEWAY, API_PORT = "10.99.0.254", 6443
 PODS_PER_NODE = 30
+# The routers trust the whole underlay, so the password encrypts their gossip but no frames.
+PASSWORD, UNDERLAY = "the password of a benchmark's mesh", IPv4Network("10.96.0.0/13")
 
 
 class Load(NamedTuple):
@@ -35,7 +37,6 @@ LOADS = {
     "empty": Load(1, 0, 1, 0, 0, 0, 0, 0.0),
     "usual": Load(50, 11, 10, 500, 10_000, 1_000, 1, 1.0),
     "large": Load(500, 110, 100, 5_000, 100_000, 50_000, 10, 10.0),
-    "huge": Load(1_000, 250, 200, 10_000, 200_000, 50_000, 20, 20.0),
 }
 
 

@@ -1,25 +1,23 @@
-"""A simulated peer that sends the router whatever the router sends to it, in its own name.
+"""A link on which a simulated peer sends the router whatever the router sends to it, in its own name.
 
-A full mesh is symmetric, so this gives the router the heartbeats, probes, digests and updates of a real peer, at the
-rates of its own release. Its topology entry is made up, and so is what `remote_node` publishes about its pods.
+A mesh is symmetric, so this gives the router the heartbeats, probes, digests and updates of a real peer, at the rates
+of its own release. The topology is made up (`peers`), and so is what `remote_node` publishes about its pods.
 """
 
 import asyncio
 import logging
 import socket
-from collections import Counter
-from collections.abc import Collection
-from dataclasses import dataclass, field
-from random import Random
-from typing import cast
+from ipaddress import IPv4Address
+from typing import TYPE_CHECKING, cast
 
-from bench.node.layout import REAL_NODE, locate_node, make_short_id, name_node
+from bench.node.layout import HOSTS, PASSWORD, REAL_NODE, UNDERLAY, locate_node, name_node
 from bench.node.remote_kernels import ROUTER_VXLAN
 from fastdp.codec import DEFAULT_MTU, encode_packet
 from lab.router import peer_name
 from mesh.base.config import DEFAULT_PORT, LIMITS, MeshConfig
 from mesh.base.context import Context
-from mesh.base.names import PeerName, parse_peer_name
+from mesh.base.extensions import UNLISTED_FEATURE
+from mesh.base.names import parse_peer_name
 from mesh.base.timing import TIMING
 from mesh.gossip.replication import VersionDigest
 from mesh.handshakes import HandshakeFactory
@@ -30,55 +28,61 @@ from mesh.session import messages
 from mesh.session.handshake import HandshakeResult
 from mesh.session.messages import ExtensionTag, Tag
 from mesh.tcp import LoopScheduler
-from mesh.topology import wire
-from mesh.topology.deltas import Delta, encode_delta
-from mesh.topology.links import ListedLink
 from mesh.topology.peers import Topology
 from sleeve.datagram import PlainSession, decode_frames, frame_header
 from sleeve.link import build_heartbeat
+from weave_py.router.agreement import gossip as agreement
 from weave_py.router.monitor.codec import MonitorCodec
 from weave_py.shared.ipam.wire import decode_state, encode_state
 
-_ROUTER_NAME, _ROUTER_ADDRESS = parse_peer_name(peer_name(REAL_NODE)), locate_node(REAL_NODE)
+if TYPE_CHECKING:
+    from bench.node.peers import SimulatedMesh, SimulatedPeer
+
+ROUTER_NAME, _ROUTER_ADDRESS = parse_peer_name(peer_name(REAL_NODE)), locate_node(REAL_NODE)
 _FEATURES = {"Overlays": "fastdp sleeve", "FastdpHealth": "1", "BridgeMTU": str(DEFAULT_MTU)}
 _CONNECT_TIMEOUT_S = 120
 # The channels on which `remote_node` publishes, so that only digests are reflected.
 _REPLICATED = ("view", "bindings", "vacancies", "owners")
 # Source: docs/protocol/extensions.md, "Vacancies". A reply confirms all addresses, since none is reused soon.
-_CLEAN, _REPLY, _QUERY = b"\1\4", b"\1\5", b"\1\6"
-
-
-@dataclass
-class MirroredMesh:
-    """What all mirrors share. `ring_versions` counts the changes of each peer's free addresses."""
-
-    router_short_id: int
-    mirrors: dict[PeerName, "Mirror"] = field(default_factory=dict)
-    ring_versions: Counter[PeerName] = field(default_factory=Counter)
-    rng: Random = field(default_factory=lambda: Random(1))
+CLEAN, _REPLY, _QUERY = b"\1\4", b"\1\5", b"\1\6"
 
 
 class Mirror(asyncio.Protocol):
-    """The peer with this `number`, which dials the router."""
+    """The link of a `peer` that dials the router, or of whichever peer of the `mesh` the router has dialled."""
 
-    def __init__(self, mesh: MirroredMesh, number: int, version: int = 0) -> None:
-        self.mesh, self.number, self.version = mesh, number, version
-        self.name, self.host = parse_peer_name(peer_name(number)), locate_node(number)
-        self.uid, self._short_id = mesh.rng.getrandbits(63), make_short_id(mesh.router_short_id, number)
+    _peer: "SimulatedPeer"
+
+    def __init__(self, peer: "SimulatedPeer | None" = None, mesh: "SimulatedMesh | None" = None) -> None:
         self._loop = asyncio.get_running_loop()
+        self._accepting_mesh = mesh
         self._connected = asyncio.Event()
-        self._sleeve = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        self._sleeve.bind((self.host, DEFAULT_PORT))
-        self._loop.add_reader(self._sleeve, lambda: self._reflect_sleeve(self._sleeve.recv(65536)))
-        config = MeshConfig(self.name, name_node(number))
-        topology = Topology(self.name, config.nickname, self.uid, rng=mesh.rng, short_id=self._short_id)
-        context = Context(LoopScheduler(self._loop), mesh.rng, TIMING, LIMITS, logging.getLogger())
-        factory = HandshakeFactory(config, topology, mesh.rng.randbytes, context)
-        self._handshake = factory.create(_ROUTER_ADDRESS, 1, (), _FEATURES, LostConnection(), optional=False)
-        mesh.mirrors[self.name] = self
+        self.opened_at = self._loop.time()
+        if peer:
+            self._bind_peer(peer)
 
-    async def connect(self) -> None:
-        await self._loop.create_connection(lambda: self, _ROUTER_ADDRESS, DEFAULT_PORT, local_addr=(self.host, 0))
+    def _bind_peer(self, peer: "SimulatedPeer") -> None:
+        if peer.link:
+            peer.link.close()
+        self._peer, self._mesh, peer.link = peer, peer.mesh, self
+        self._sleeve = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        self._sleeve.bind((peer.host, DEFAULT_PORT))
+        self._loop.add_reader(self._sleeve, lambda: self._reflect_sleeve(self._sleeve.recv(65536)))
+        config, rng = MeshConfig(peer.name, name_node(peer.number), trusted_subnets=(UNDERLAY,)), peer.mesh.rng
+        topology = Topology(peer.name, config.nickname, peer.uid, rng=rng, short_id=peer.short_id)
+        context = Context(LoopScheduler(self._loop), rng, TIMING, LIMITS, logging.getLogger())
+        features = _FEATURES | ({UNLISTED_FEATURE: "1"} if self._accepting_mesh else {})
+        self._handshake = HandshakeFactory(config, topology, rng.randbytes, context).create(
+            _ROUTER_ADDRESS,
+            int(not self._accepting_mesh),
+            [PASSWORD.encode()],
+            features,
+            LostConnection(),
+            optional=False,
+        )
+
+    async def dial(self) -> None:
+        local = self._peer.host, 0
+        await self._loop.create_connection(lambda: self, _ROUTER_ADDRESS, DEFAULT_PORT, local_addr=local)
         async with asyncio.timeout(_CONNECT_TIMEOUT_S):
             while not self._connected.is_set():
                 await asyncio.sleep(0.05)
@@ -86,47 +90,26 @@ class Mirror(asyncio.Protocol):
                     self._send_frame(build_heartbeat(self._handshake.result.connection_uid))
 
     def close(self) -> None:
-        del self.mesh.mirrors[self.name]
         self._transport.abort()
-        self._loop.remove_reader(self._sleeve)
-        self._sleeve.close()
-
-    # --- what is made up ---
-
-    def announce_entry(self, changed: PeerName | None = None) -> None:
-        """Announce links to all others. If only one has `changed`, the router gets a delta."""
-        self.version += 1
-        mirrors = self.mesh.mirrors
-        if changed is not None:
-            listed, removed = ([changed], []) if changed in mirrors else ([], [changed])
-            delta = Delta(self.version - 1, removed, self._describe_entry(listed))
-            self._send_message(ExtensionTag.DELTA, encode_delta(delta))
-            return
-        entry = self._describe_entry([_ROUTER_NAME, *mirrors.keys() - {self.name}])
-        self._send_gossip(Tag.GOSSIP, "topology", wire.encode_stream([wire.encode_messages(wire.encode_entry(entry))]))
-
-    def _describe_entry(self, names: Collection[PeerName]) -> wire.DecodedEntry:
-        links = {}
-        for name in names:
-            other = self.mesh.mirrors.get(name)
-            host, outbound = (other.host, self.name < name) if other else (_ROUTER_ADDRESS, True)
-            links[name] = ListedLink(
-                name, f"{host}:{DEFAULT_PORT if outbound else 32768 + self.number}", outbound, True
-            )
-        return wire.DecodedEntry(self.name, name_node(self.number), self.uid, self.version, self._short_id, True, links)
-
-    def broadcast(self, channel: str, message: bytes) -> None:
-        self._send_gossip(Tag.GOSSIP_BROADCAST, channel, message)
-
-    def flood_frame(self, frame: bytes) -> None:
-        if not self._transport.is_closing():
-            self._sleeve.sendto(encode_packet(self._short_id, self.mesh.router_short_id, frame), ROUTER_VXLAN)
+        if hasattr(self, "_peer") and self._peer.link is self:
+            self._peer.link = None
+            self._loop.remove_reader(self._sleeve)
+            self._sleeve.close()
 
     # --- the control connection ---
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport: asyncio.Transport = cast(asyncio.Transport, transport)
+        if self._accepting_mesh:
+            number = int(IPv4Address(transport.get_extra_info("sockname")[0])) - int(HOSTS.network_address)
+            if number not in self._accepting_mesh.peers:
+                self.close()
+                return
+            self._bind_peer(self._accepting_mesh.peers[number])
         self._transport.write(self._handshake.start(self._loop.time()))
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self.close()
 
     def data_received(self, data: bytes) -> None:
         if self._handshake.result is None:
@@ -140,41 +123,44 @@ class Mirror(asyncio.Protocol):
 
     def _reflect_message(self, tag: int, payload: bytes) -> None:
         if tag in (Tag.HEARTBEAT, Tag.OVERLAY_CONTROL, ExtensionTag.DIGEST):
-            self._send_message(tag, payload)
+            self.send_message(tag, payload)
+        elif tag == ExtensionTag.LISTING and self._accepting_mesh:
+            self.send_message(tag, payload[:1] + f"{_ROUTER_ADDRESS}:{DEFAULT_PORT}".encode())
         elif tag == Tag.GOSSIP_UNICAST:
             channel, origin, destination, data = messages.decode_gossip_unicast(payload)
-            if channel == "vacancies" and data.startswith((_CLEAN, _QUERY)):
-                data = _REPLY + data[len(_REPLY) :]
-            self._send_message(tag, messages.encode_gossip_unicast(channel, destination, origin, data))
+            if channel == "vacancies":
+                if data.startswith(_REPLY):
+                    return
+                data = _REPLY + data[len(_REPLY) :] if data.startswith((CLEAN, _QUERY)) else data
+            self.send_message(tag, messages.encode_gossip_unicast(channel, destination, origin, data))
         elif tag in (Tag.GOSSIP, Tag.GOSSIP_BROADCAST):
             channel, source, data = messages.decode_gossip(payload)
             if tag == Tag.GOSSIP_BROADCAST and channel in _REPLICATED:
                 return
-            if source == _ROUTER_NAME and (reflected := self._reflect_gossip(channel, data)):
-                self._send_gossip(tag, channel, reflected)
+            if source == ROUTER_NAME and (reflected := self._reflect_gossip(channel, data)):
+                self.send_message(tag, messages.encode_gossip(channel, self._peer.name, reflected))
+                if channel == agreement.CHANNEL and self._mesh.is_sparse:
+                    self._mesh.repeat_record(data)
 
     def _reflect_gossip(self, channel: str, data: bytes) -> bytes | None:
         if channel == "IPallocation":
             # The ring of each new connection would only make the benchmark's start long.
-            return self._reflect_ring(data) if self.version else None
+            return self._reflect_ring(data) if self._peer.version else None
         if channel in _REPLICATED:
-            codec = MonitorCodec(self.name) if channel == "view" else BindingCodec()
-            digest = codec.decode(self.name, data)
-            return codec.encode(digest._replace(sender=self.name)) if isinstance(digest, VersionDigest) else None
+            codec = MonitorCodec(self._peer.name) if channel == "view" else BindingCodec()
+            digest = codec.decode(self._peer.name, data)
+            return codec.encode(digest._replace(sender=self._peer.name)) if isinstance(digest, VersionDigest) else None
         return None if channel == "topology" else data
 
     def _reflect_ring(self, message: bytes) -> bytes:
-        state, versions = decode_state(message), self.mesh.ring_versions
-        nicknames = {name: name_node(mirror.number) for name, mirror in self.mesh.mirrors.items()}
+        state, versions = decode_state(message), self._mesh.ring_versions
+        nicknames = {name: name_node(number) for number, name in self._mesh.names.items()}
         if ring := state.ring:
             entries = tuple(entry._replace(version=versions[entry.peer] or entry.version) for entry in ring.entries)
-            ring = ring._replace(holder=self.name, entries=entries)
+            ring = ring._replace(holder=self._peer.name, entries=entries)
         return encode_state(state._replace(nicknames={**state.nicknames, **nicknames}, ring=ring))
 
-    def _send_gossip(self, tag: int, channel: str, data: bytes) -> None:
-        self._send_message(tag, messages.encode_gossip(channel, self.name, data))
-
-    def _send_message(self, tag: int, payload: bytes) -> None:
+    def send_message(self, tag: int, payload: bytes) -> None:
         if not self._transport.is_closing():
             self._transport.write(self._session.codec.encode(bytes((tag,)) + payload))
 
@@ -186,8 +172,11 @@ class Mirror(asyncio.Protocol):
             if is_special(frame):
                 self._send_frame(frame)
             else:
-                self._sleeve.sendto(encode_packet(0, 0, frame), (self.host, DEFAULT_PORT + 1))
+                self._sleeve.sendto(encode_packet(0, 0, frame), (self._peer.host, DEFAULT_PORT + 1))
+
+    def send_vxlan(self, packet: bytes) -> None:
+        self._sleeve.sendto(packet, ROUTER_VXLAN)
 
     def _send_frame(self, frame: bytes) -> None:
-        body = frame_header(self.name, _ROUTER_NAME, len(frame)) + frame
-        self._sleeve.sendto(PlainSession(self.name).seal(body, df=True), (_ROUTER_ADDRESS, DEFAULT_PORT))
+        body = frame_header(self._peer.name, ROUTER_NAME, len(frame)) + frame
+        self._sleeve.sendto(PlainSession(self._peer.name).seal(body, df=True), (_ROUTER_ADDRESS, DEFAULT_PORT))

@@ -84,12 +84,12 @@ class Program:
                     sizes[match[2]] = int(match[1])
         return sum(sizes.values()) / 2**20
 
-    def read_longest_stall(self) -> float:
-        return max((used for _, used, subject in self._read_samples() if subject == meter.STALL), default=0.0)
+    def read_longest_stall(self, since: float) -> float:
+        return max((used for _, used, subject in self._read_samples(since) if subject == meter.STALL), default=0.0)
 
-    def write_profile(self, until: float) -> None:
-        """Write the functions that used the most CPU time until a monotonic time, and in the longest stalls."""
-        samples = list(self._read_samples())
+    def write_profile(self, phase: str, since: float, until: float) -> None:
+        """Write the functions that used the most CPU time between two monotonic times, and in the longest stalls."""
+        samples = list(self._read_samples(since))
         stacks = [sample for sample in samples if sample[2] != meter.STALL]
         sections = {"under steady load": [sample for sample in stacks if sample[0] <= until]}
         sections["while local pods start"] = [sample for sample in stacks if sample[0] > until]
@@ -100,11 +100,12 @@ class Program:
                 if sample[0] <= end and sample[2].startswith("loop") and sum(row[1] for row in section) < remaining:
                     section.append(sample)
         text = "\n".join(f"# {title}\n{_format_profile(section)}" for title, section in sections.items())
-        self._samples.with_suffix(".profile").write_text(text)
+        self._samples.with_name(f"{self.name}-{phase}.profile").write_text(text)
 
-    def _read_samples(self) -> Iterator[tuple[float, float, str]]:
+    def _read_samples(self, since: float) -> Iterator[tuple[float, float, str]]:
         for at, used, subject in map(str.split, self._samples.read_text().splitlines()):
-            yield float(at), float(used), subject
+            if float(at) >= since:
+                yield float(at), float(used), subject
 
 
 def _format_profile(samples: list[tuple[float, float, str]]) -> str:

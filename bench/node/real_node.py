@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 import time
+from collections.abc import Callable
 from contextlib import closing
 from http import HTTPStatus
 from http.client import HTTPConnection
@@ -21,9 +22,11 @@ from bench.node.layout import (
     GATEWAY,
     HOSTS,
     NODE_NAMESPACE,
+    PASSWORD,
     POD_RANGE,
     POD_RANGE6,
     REAL_NODE,
+    UNDERLAY,
     Pod,
     locate_node,
     name_node,
@@ -39,7 +42,7 @@ from weave_py.shared.kube_api.resource import Object
 _STATE = Path("/run/state")
 _CNI_CONFIGURATION = json.dumps({"cniVersion": "1.0.0", "name": "weave", "type": "weave-net", "hairpinMode": True})
 _HTTP_PORT, _METRICS_PORT, _NPC_PORT = 6784, 6782, 6781
-_PROBE_TIMEOUT_S, _TIMEOUT_S = 5.0, 120.0
+_PROBE_TIMEOUT_S, _TIMEOUT_S = 5.0, 300.0
 _LOST_LINK = re.compile("link withdrawn|on hold: |connection shutting down")
 
 
@@ -75,7 +78,8 @@ class RealNode:
         common |= {"IPALLOC_RANGE": str(POD_RANGE), "IPALLOC_RANGE6": str(POD_RANGE6) if dual_stack else ""}
         router = {"WEAVE_KUBE_API": url, "HOST_ROOT": str(_STATE), "DB_PREFIX": str(_STATE / "router")}
         router["IPALLOC_INIT"] = "seed=" + ",".join(map(peer_name, range(1, nodes + 1)))
-        router["EXTRA_ARGS"] = f"--name {peer_name(REAL_NODE)} --password-optional"
+        router["WEAVE_PASSWORD"] = PASSWORD
+        router["EXTRA_ARGS"] = f"--name {peer_name(REAL_NODE)} --trusted-subnets {UNDERLAY}"
         npc = {"EXTRA_ARGS": f"--api-server {url}", "WEAVE_FLOW_HISTORY": str(_STATE / "npc/flows.jsonl.gz")}
         defaults = _read_variables(build)
         self.router = Program("kube", directory, defaults["weave"] | common | router, profiles=profiles)
@@ -92,11 +96,16 @@ class RealNode:
     async def await_readiness(self) -> None:
         await self._await_response(_HTTP_PORT, "/ready")
 
-    async def _await_response(self, port: int, path: str) -> str:
+    async def await_peers(self, count: int) -> None:
+        await self._await_response(_HTTP_PORT, "/status", lambda text: f"Peers: {count} " in text)
+
+    async def _await_response(self, port: int, path: str, is_awaited: Callable[[str], bool] = lambda text: True) -> str:
         deadline = time.monotonic() + _TIMEOUT_S
         while True:
             try:
-                return await _get_page(port, path)
+                if is_awaited(text := await _get_page(port, path)):
+                    return text
+                raise LabError(f"{path}: {text[:2000]}")
             except LabError:
                 if not (self.router.list_pids() and self.npc.list_pids() and time.monotonic() < deadline):
                     raise
@@ -117,7 +126,7 @@ class RealNode:
             await _get_page(port, "/metrics")
 
     async def count_fast_links(self) -> int:
-        return (await _get_page(_HTTP_PORT, "/status/connections")).count("established fastdp")
+        return len(re.findall("established .*fastdp [0-9a-f:]{17}", await _get_page(_HTTP_PORT, "/status/connections")))
 
     def list_link_failures(self) -> list[str]:
         return list(filter(_LOST_LINK.search, self.router.log.read_text().splitlines()))

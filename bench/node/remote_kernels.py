@@ -1,7 +1,8 @@
 """The kernels of all simulated nodes: a process that answers VXLAN at once, however busy their routers are.
 
 It answers kernel probes, ARP and neighbour solicitations, and reflects heartbeats. The pods' IP packets pass through a
-TUN device into this network namespace, where the address of every simulated pod is local.
+TUN device into this network namespace, where the address of every simulated pod is local. A node answers on the way
+that the router's last frame to it has taken: directly, or through its parent.
 """
 
 import contextlib
@@ -11,6 +12,7 @@ import select
 import socket
 import struct
 from bisect import bisect_right
+from collections.abc import Sequence
 from ipaddress import IPv4Address, summarize_address_range
 from multiprocessing.sharedctypes import RawArray
 from pathlib import Path
@@ -33,6 +35,9 @@ from mesh.base.probing import ProbeKind
 from mesh.overlay.frames import checksum, is_special
 
 ROUTER_VXLAN = locate_node(REAL_NODE), DEFAULT_PORT + 1
+BROADCAST = b"\xff" * 6
+# This padding tells a first request for an address from the unicasts with which a kernel confirms one.
+COUNTED = b"counted"
 _IPV4, _ARP, _IPV6 = b"\x08\x00", b"\x08\x06", b"\x86\xdd"
 _ARP_REQUEST, _ARP_REPLY = (_ARP + bytes.fromhex(f"000108000604000{operation}") for operation in (1, 2))
 _SOLICITATION, _ADVERTISEMENT = 135, 136
@@ -54,8 +59,10 @@ class LocalMacs:
         return int.to_bytes(self._macs[int.from_bytes(address[-4:]) % len(self._macs)], 6)
 
 
-def encode_arp_request(source: bytes, target: bytes, destination_mac: bytes = b"\xff" * 6) -> bytes:
-    return destination_mac + make_mac(source) + _ARP_REQUEST + make_mac(source) + source + bytes(6) + target
+def encode_arp_request(source: bytes, target: bytes, destination_mac: bytes = BROADCAST, mac: bytes = b"") -> bytes:
+    """Return a request from a simulated pod, or from the local one with this `mac`."""
+    mac = mac or make_mac(source)
+    return destination_mac + mac + _ARP_REQUEST + mac + source + bytes(6) + target
 
 
 def route_pods(nodes: int) -> None:
@@ -70,8 +77,13 @@ def route_pods(nodes: int) -> None:
 
 
 class RemoteKernels:
-    def __init__(self, nodes: int, real_short_id: int, macs: LocalMacs) -> None:
-        self._macs = macs
+    """The answering process. `parents` has the router's neighbour on the way to each node."""
+
+    def __init__(self, nodes: int, real_short_id: int, macs: LocalMacs, parents: Sequence[int]) -> None:
+        self._macs, self._parents = macs, parents
+        # The benchmark reads these two: whether the router's last frame to each node came directly, and the numbers of
+        # `COUNTED` ARP requests that were directed and flooded.
+        self.is_direct, self.arp_requests = RawArray("B", nodes + 1), RawArray("Q", 2)
         self._starts = [span.start for span in divide_pod_range(nodes).values()]
         numbers = range(nodes + 1)
         self._headers = [encode_packet(make_short_id(real_short_id, n), real_short_id, b"") for n in numbers]
@@ -106,18 +118,29 @@ class RemoteKernels:
 
     def _receive_frame(self, node: int, frame: bytes, tun: int) -> None:
         if frame.startswith(_PROBE_REQUEST):
-            self._send_frame(node, _PROBE_REPLY + bytes.fromhex(peer_name(node).replace(":", "")) + frame[32:])
+            self._send_frame(node, _PROBE_REPLY + bytes.fromhex(peer_name(node).replace(":", "")) + frame[32:], node)
         elif is_special(frame):
-            self._send_frame(node, frame)
+            self._send_frame(node, frame, node)
+        elif frame[6:12] == make_mac(frame[6:12]):
+            return  # The router has relayed a simulated pod's flood.
         elif frame[12:14] == _ARP:
             target, mac = frame[38:42], make_mac(frame[38:42])
-            if frame.startswith(_ARP_REQUEST, 12) and self._find_node(target) == node:
-                self._send_frame(node, frame[6:12] + mac + _ARP_REPLY + mac + target + frame[22:32])
+            if frame.startswith(_ARP_REQUEST, 12) and (owner := self._find_receiver(frame, target, node)):
+                self.arp_requests[frame[0] & 1] += frame.endswith(COUNTED)
+                self._send_frame(owner, frame[6:12] + mac + _ARP_REPLY + mac + target + frame[22:32])
         elif frame[12:14] == _IPV6 and frame[20] == socket.IPPROTO_ICMPV6 and frame[54] == _SOLICITATION:
-            if frame.startswith(POD_RANGE6.network_address.packed[:12], 62) and self._find_node(frame[62:78]) == node:
-                self._send_frame(node, _answer_solicitation(frame))
-        elif frame[:6] == make_mac(frame[:6]) and self._find_node(frame[:6]) == node:
+            is_for_pod = frame.startswith(POD_RANGE6.network_address.packed[:12], 62)
+            if is_for_pod and (owner := self._find_receiver(frame, frame[62:78], node)):
+                self._send_frame(owner, _answer_solicitation(frame))
+        elif frame[:6] == make_mac(frame[:6]):
+            owner = self._find_node(frame[:6])
+            self.is_direct[owner] = owner == node
             os.write(tun, frame[14:])
+
+    def _find_receiver(self, frame: bytes, address: bytes, hop: int) -> int:
+        """Return the node that has an address; 0 if the frame is a flood, and the node does not get this hop's copy."""
+        owner = self._find_node(address)
+        return 0 if frame[0] & 1 and hop != self._parents[owner] else owner
 
     def _send_packet(self, packet: bytes) -> None:
         kind, source, target = (_IPV4, packet[12:16], packet[16:20])
@@ -131,8 +154,9 @@ class RemoteKernels:
             self._send_frame(node, encode_arp_request(source, target, mac))
         self._send_frame(node, mac + make_mac(source) + kind + packet)
 
-    def _send_frame(self, node: int, frame: bytes) -> None:
-        self._socket.sendmsg((self._headers[node], frame), self._sources[node], 0, ROUTER_VXLAN)
+    def _send_frame(self, node: int, frame: bytes, hop: int = 0) -> None:
+        hop = hop or (node if self.is_direct[node] else self._parents[node])
+        self._socket.sendmsg((self._headers[node], frame), self._sources[hop], 0, ROUTER_VXLAN)
 
 
 def _answer_solicitation(frame: bytes) -> bytes:

@@ -1,6 +1,8 @@
 """A simulated node: what its router, its weave-npc and its kubelet publish about its pods."""
 
 import asyncio
+import json
+import struct
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -9,37 +11,43 @@ from typing import Any
 
 from bench.node import api
 from bench.node.layout import POD_RANGE6, Pod, make_mac, name_node
-from bench.node.mirror import Mirror
+from bench.node.mirror import CLEAN
+from bench.node.peers import SimulatedPeer
 from bench.node.remote_kernels import encode_arp_request
 from fastdp.codec import DEFAULT_MTU
 from lab.router import RANGE, peer_name
+from mesh.base.names import parse_peer_name
 from mesh.gossip.replication import Codec, Update, Updates, Version
 from mesh.overlay.bindings_wire import WITHDRAWN, BindingCodec, Macs
 from mesh.overlay.owners import OwnerCodec, Rows
+from weave_py.policy.model.descriptions import describe_pod
+from weave_py.policy.model.objects import PodAddresses, parse_pod
+from weave_py.policy.model.publications import Publication
 from weave_py.router.monitor import wire as monitor
 from weave_py.router.monitor.service import until_tick
 from weave_py.shared.ipam.ranges import Range
-from weave_py.shared.kube_api.resource import BRIDGE_ADDRESSES
+from weave_py.shared.kube_api.resource import BRIDGE_ADDRESSES, POD_ADDRESSES
 
 _ARP_FLOODS = 3
-# A pod's row in the channel `owners`, with its UID and its addresses.
-_ATTACHED, _DETACHED = "{} {} ", "{}  {}"
 _RELEASE_S = 600.0
 # All nodes together report this many links to the mesh monitor.
 _REPORTED_LINKS = 150_000
 
 
 class RemoteNode:
-    """The node with this `number`, which owns the addresses of `span`."""
+    """The node with this `number`, which owns the addresses of `span`. In a large cluster it describes its pods."""
 
-    mirror: Mirror
+    peer: SimulatedPeer
 
-    def __init__(self, number: int, span: Range, objects: api.ClusterObjects, *, dual_stack: bool) -> None:
+    def __init__(
+        self, number: int, span: Range, objects: api.ClusterObjects, *, dual_stack: bool, is_large: bool
+    ) -> None:
         self.number = number
         self.pods: set[Pod] = set()
         self._span = span
         self._objects = objects
-        self._dual_stack = dual_stack
+        self._dual_stack, self._is_large = dual_stack, is_large
+        self._publication = Publication()
         self._allocated = 0
         self._versions = Counter[str]()
         self._unused_since: dict[bytes, float] = {}
@@ -54,20 +62,21 @@ class RemoteNode:
         return Pod(serial, self.number, team, (IPv4Address(address), POD_RANGE6[address])[: 1 + self._dual_stack])
 
     def write_node(self) -> None:
+        describer = {"describer": parse_peer_name(peer_name(self.number))} if self._is_large else {}
+        carrier = json.dumps({"boot": api.BOOT_ID, "mesh": True, **describer})
         self._objects.write_node(
             self.number,
-            {BRIDGE_ADDRESSES: str(IPv4Address(self._span.start)), **api.PODS_IN_MESH},
-            is_ready=bool(self._versions),
+            {BRIDGE_ADDRESSES: str(IPv4Address(self._span.start)), POD_ADDRESSES: carrier},
         )
 
     def announce_state(self) -> None:
-        """Send everything, as a router does that has just connected."""
+        """Publish everything, as a router does that has just started."""
         self._versions.clear()
         self._unused_since.clear()
         self._monitored.clear()
-        self.mirror.announce_entry()
         self._publish("bindings", {one.packed: make_mac(one.packed) for pod in self.pods for one in pod.addresses})
-        self._publish_owners(self.pods, _ATTACHED)
+        self._publication = Publication()
+        self._publish_owners(self.pods)
         self._report_to_monitor()
         self.write_node()
 
@@ -78,16 +87,16 @@ class RemoteNode:
         if self._unused_since.pop(address.packed, None):
             self._publish("vacancies", {address.packed: WITHDRAWN})
         self._publish("bindings", {one.packed: make_mac(one.packed) for one in pod.addresses})
-        self._publish_owners([pod], _ATTACHED)
+        self._publish_owners([pod])
         for _ in range(_ARP_FLOODS):
-            self.mirror.flood_frame(encode_arp_request(address.packed, address.packed))
+            self.peer.send_frame(encode_arp_request(address.packed, address.packed))
         self._on_pods_changed()
 
     def detach_pod(self, pod: Pod) -> None:
         """Do what follows CNI DEL."""
         self.pods.remove(pod)
         self._publish("bindings", {one.packed: WITHDRAWN for one in pod.addresses})
-        self._publish_owners([pod], _DETACHED)
+        self._publish_owners([pod])
         serial = b"\2" + pod.serial.to_bytes(5)
         self._publish("vacancies", {pod.addresses[0].packed: serial})
         self._unused_since[pod.addresses[0].packed] = time.monotonic()
@@ -95,7 +104,7 @@ class RemoteNode:
 
     def remove_pod(self, pod: Pod) -> None:
         self._objects.remove("pods", pod.name, pod.namespace)
-        self._publish_owners([pod], "")
+        self._publish_owners([pod], is_removed=True)
 
     def expire_releases(self) -> None:
         before = time.monotonic() - _RELEASE_S
@@ -103,26 +112,44 @@ class RemoteNode:
             self._unused_since = {address: since for address, since in self._unused_since.items() if since >= before}
             self._publish("vacancies", expired)
 
-    def _on_pods_changed(self) -> None:
-        self.mirror.mesh.ring_versions[self.mirror.name] += 1
+    def request_sweep(self) -> None:
+        """Ask for a cleanup of all free addresses, as a router does before its first pod if it has no record of one."""
+        first = max(int(pod.addresses[0]) for pod in self.pods) + 1
+        self.peer.unicast("vacancies", CLEAN + struct.pack(">III", 1, first, self._span.end - 1))
 
-    def _publish_owners(self, pods: Iterable[Pod], row: str) -> None:
-        rows = {f"{pod.namespace}/{pod.name}": row.format(pod.uid, ",".join(map(str, pod.addresses))) for pod in pods}
-        self._publish("owners", {"": f"{name_node(self.number)} {api.BOOT_ID} {time.monotonic_ns()}", **rows})
+    def _on_pods_changed(self) -> None:
+        self.peer.mesh.ring_versions[self.peer.name] += 1
+
+    def _publish_owners(self, changed: Iterable[Pod], *, is_removed: bool = False) -> None:
+        previous = self._publication
+        entries, described = dict(previous.pods), dict(previous.described)
+        for pod in changed:
+            key, addresses = (pod.namespace, pod.name), tuple(address.packed for address in pod.addresses)
+            entries[key] = PodAddresses(pod.uid, *((addresses, ()) if pod in self.pods else ((), addresses)))
+            described.pop(key, None)
+            if self._is_large and (one := describe_pod(parse_pod(api.build_pod(pod, *api.RUNNING)), entries[key])):
+                described[key] = one
+            if is_removed:
+                del entries[key]
+        count = len(described) if self._is_large else None
+        self._publication = Publication(
+            name_node(self.number), api.BOOT_ID, time.monotonic_ns(), entries, described, count
+        )
+        self._publish("owners", self._publication.encode_changes(previous))
 
     def _publish(self, channel: str, changes: Macs | Rows) -> None:
         codec: Codec[Any] = OwnerCodec() if channel == "owners" else BindingCodec()
         base = self._versions[channel]
         self._versions[channel] += 1
-        update = Update(Version(self.mirror.name, self.mirror.uid, base + 1), base, changes)
-        self.mirror.broadcast(channel, codec.encode(Updates([update])))
+        update = Update(Version(self.peer.name, self.peer.uid, base + 1), base, changes)
+        self.peer.broadcast(channel, codec.encode(Updates([update])))
 
     # --- the mesh monitor ---
 
     async def run_monitor(self, nodes: int) -> None:
         """Tick once in each `MeshMonitor.tick_interval`."""
         while True:
-            await asyncio.sleep(until_tick(self.mirror.uid, 10 * max(1, round(nodes / 100)), time.time()))
+            await asyncio.sleep(until_tick(self.peer.uid, 10 * max(1, round(nodes / 100)), time.time()))
             self._report_to_monitor()
 
     def _report_to_monitor(self) -> None:
@@ -135,13 +162,11 @@ class RemoteNode:
         changed["space"] = RANGE, self._span.size, len(self.pods), ""
         removed = tuple(key for key, _ in _describe_pods(self._monitored - self.pods))
         self._monitored = set(self.pods)
-        update = monitor.StateUpdate(self.mirror.uid, base, base + 1, time.time(), changed, removed)
-        self.mirror.broadcast(monitor.CHANNEL, monitor.encode(update))
+        update = monitor.StateUpdate(self.peer.uid, base, base + 1, time.time(), changed, removed)
+        self.peer.broadcast(monitor.CHANNEL, monitor.encode(update))
 
     def _describe_links(self) -> Iterator[tuple[str, monitor.FieldValue]]:
-        others = [other for other in self.mirror.mesh.mirrors.values() if other is not self.mirror]
-        for other in others[: _REPORTED_LINKS // (len(others) + 2)]:
-            name = peer_name(other.number)
+        for name in map(peer_name, self.peer.list_neighbours()[: _REPORTED_LINKS // len(self.peer.mesh.names)]):
             yield f"link:{name}", ("established", "fastdp", "", DEFAULT_MTU, "", "")
             yield f"rate:{name}", (0.0005, 0, 0.0, 0.0)
 

@@ -1,4 +1,4 @@
-"""One run: builds the cluster around the real node, applies all loads together, and measures.
+"""One run: builds the cluster around the real node, applies the steady load, and measures each phase.
 
 It needs mount, network and PID namespaces of its own, whose end removes everything that it has started.
 """
@@ -18,29 +18,30 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
-from bench.node import api, connections, services
-from bench.node.layout import API_PORT, GATEWAY, PODS_PER_NODE, REAL_NODE, Load, Pod, divide_pod_range
-from bench.node.mirror import Mirror, MirroredMesh
+from bench.node import api, connections, limits, services, traffic
+from bench.node.layout import API_PORT, GATEWAY, PODS_PER_NODE, REAL_NODE, Load, Pod, divide_pod_range, locate_node
+from bench.node.peers import SimulatedMesh
 from bench.node.real_node import RealNode, create_underlay
-from bench.node.remote_kernels import RemoteKernels, route_pods
+from bench.node.remote_kernels import BROADCAST, RemoteKernels, encode_arp_request, route_pods
 from bench.node.remote_node import RemoteNode
 from bench.tables import format_value
-from fastdp.maps import MAX_LINKS
 from lab.net import LabError
 from lab.router import peer_name
 from tests.weave_py.shared.kube_api.api_server import ApiServer
 from weave_py.policy.timing import TIMING
 
-ADD_TIME = "CNI ADD, ms"
 _PROCESSES = multiprocessing.get_context("spawn")
 _ENDPOINTS = 3
 _EXCHANGES_PER_S, _SERVICE_CONNECTIONS = 1000, 4
-_CONCURRENT_DIALS, _CONCURRENT_ADDS = 50, 16
+_CONCURRENT_ADDS = 16
 # A runtime takes this long to prepare a sandbox, and a container to end.
 _SANDBOX_S, _TERMINATION_S = 0.5, 2.0
 _PROBE_S, _SCRAPE_S, _NODE_STATUS_S, _RELEASE_CHECK_S, _DOWNTIME_S = 10.0, 30.0, 300.0, 60.0, 5.0
-_WARM_UP_S = 10.0
-_TIMED_ADDS, _MAX_ADD_PHASE_S = 11, 15.0
+_WARM_UP_S = _RESTART_S = _ROUND_S = 10.0
+# Each pod asks for an address once in this time.
+_ARP_S = 60.0
+_NEW_NODES_PER_S = 50
+_TIMED_ADDS, _MAX_ADD_PHASE_S, _TIMED_FLOWS = 11, 15.0, 3
 
 
 class Case(NamedTuple):
@@ -53,13 +54,15 @@ class Case(NamedTuple):
     cpu_limit: float
     dual_stack: bool
     proxy_mode: str
-    restart_interval: float
+    is_sparse: bool
+    phases: tuple[str, ...]
     watch_interval: float
     profiles: bool
 
 
 class Scenario:
     _node: RealNode
+    _kernels: RemoteKernels
 
     def __init__(self, case: Case) -> None:
         self._case, self._load = case, case.load
@@ -67,10 +70,12 @@ class Scenario:
         self._objects = api.ClusterObjects()
         self._server = ApiServer(self._objects, bind=(GATEWAY, API_PORT))
         self._remotes = {
-            number: RemoteNode(number, span, self._objects, dual_stack=case.dual_stack)
+            number: RemoteNode(number, span, self._objects, dual_stack=case.dual_stack, is_large=case.is_sparse)
             for number, span in divide_pod_range(case.load.nodes).items()
             if number != REAL_NODE
         }
+        self._mesh = SimulatedMesh(case.load.nodes, is_sparse=case.is_sparse)
+        self._phase = ""
         self._local_pods: list[Pod] = []
         # By team, the simulated pods that are never replaced, since they have the long connections.
         self._lasting_pods: defaultdict[int, list[Pod]] = defaultdict(list)
@@ -83,11 +88,12 @@ class Scenario:
         self._resets: list[str] = []
         self._tasks = asyncio.TaskGroup()
 
-    async def run(self, report: Callable[[dict[str, float]], None]) -> None:
+    async def run(self, report: Callable[[limits.Results], None]) -> None:
         """Pass the results to `report`, which must end the process. Raises LabError."""
         asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(4 * _CONCURRENT_ADDS))
         case = self._case
         create_underlay()
+        api.count_sent_bytes()
         self._create_objects()
         async with self._server, self._tasks:
             self._node = RealNode(
@@ -99,20 +105,22 @@ class Scenario:
                 profiles=case.profiles,
             )
             short_id = await self._node.read_short_id()
+            if self._remotes:
+                await self._form_mesh(short_id)
             await self._node.await_policy()
             if self._remotes:
                 await self._start_local_pods()
                 # weave-npc judges a new pod's connections once, in its next round. For all pods together, that would
                 # take seconds, and reach into the measurement or not by chance.
-                await asyncio.gather(self._form_mesh(short_id), asyncio.sleep(TIMING.review_round))
+                await asyncio.sleep(TIMING.review_round)
                 await self._fill_tables()
                 self._start_loads()
                 await asyncio.sleep(_WARM_UP_S)
-            with contextlib.ExitStack() as limits:
+                self._earlier_requests = tuple(self._kernels.arp_requests)
+            with contextlib.ExitStack() as stack:
                 for program in (self._node.router, self._node.npc) if case.cpu_limit else ():
-                    limits.enter_context(program.limit_cpu(case.cpu_limit))
-                results = await self._measure()
-            self._print_values(results)
+                    stack.enter_context(program.limit_cpu(case.cpu_limit))
+                results = await self._run_phases()
             report(results)
 
     def _print(self, text: str) -> None:
@@ -141,17 +149,18 @@ class Scenario:
 
     async def _form_mesh(self, short_id: int) -> None:
         self._print("connecting the nodes")
-        mesh, remotes = MirroredMesh(short_id), list(self._remotes.values())
         route_pods(self._load.nodes)
-        _PROCESSES.Process(target=RemoteKernels(self._load.nodes, short_id, self._node.macs).run).start()
-        for remote in remotes:
-            remote.mirror = Mirror(mesh, remote.number)
-        for start in range(0, len(remotes), _CONCURRENT_DIALS):
-            await asyncio.gather(*(remote.mirror.connect() for remote in remotes[start : start + _CONCURRENT_DIALS]))
-        for remote in remotes:
+        self._kernels = RemoteKernels(self._load.nodes, short_id, self._node.macs, self._mesh.parents)
+        _PROCESSES.Process(target=self._kernels.run).start()
+        await self._mesh.start(short_id)
+        await self._node.await_peers(self._load.nodes)
+        for remote in self._remotes.values():
+            remote.peer = self._mesh.peers[remote.number]
             remote.announce_state()
             await asyncio.sleep(0)
         await self._node.await_readiness()
+        if self._mesh.is_sparse:
+            await self._mesh.accept_links()
 
     async def _start_local_pods(self) -> None:
         load = self._load
@@ -211,11 +220,15 @@ class Scenario:
         self._repeat(_RELEASE_CHECK_S / load.nodes, lambda: next(expiring).expire_releases())
         self._repeat(_SCRAPE_S, self._node.scrape)
         self._repeat(_SCRAPE_S, self._server.requests.clear)
+        self._askers = itertools.cycle(self._local_pods)
+        self._repeat(_ARP_S / load.local_pods, self._resolve_addresses)
+        # In a sparse mesh, the requests between other nodes' pods pass this node by.
+        self._repeat(0 if self._mesh.is_sparse else _ARP_S / len(self._passing_pods), self._flood_request)
         self._tasks.create_task(self._change_services())
         for remote in self._remotes.values():
             self._tasks.create_task(remote.run_monitor(load.nodes))
 
-    def _repeat(self, interval: float, step: Callable[[], Awaitable[object] | None]) -> None:
+    def _repeat(self, interval: float, step: Callable[[], Awaitable[object] | None]) -> asyncio.Task[None]:
         """Begin a step at a fixed rate, however long the earlier ones take, so that a slow node gets the same load."""
 
         async def run_step() -> None:
@@ -223,12 +236,11 @@ class Scenario:
                 await running
 
         async def begin_steps() -> None:
-            for due in itertools.count(time.monotonic() + interval / 2, interval):
+            for due in itertools.count(time.monotonic() + interval / 2, interval) if interval else ():
                 await asyncio.sleep(due - time.monotonic())
                 self._tasks.create_task(run_step())
 
-        if interval:
-            self._tasks.create_task(begin_steps())
+        return self._tasks.create_task(begin_steps())
 
     async def _replace_remote_pod(self) -> None:
         old = self._passing_pods.popleft()
@@ -285,18 +297,46 @@ class Scenario:
         return seconds
 
     async def _restart_router(self) -> None:
-        *others, remote = self._remotes.values()
-        old = remote.mirror
-        old.close()
-        for other in others:
-            other.mirror.announce_entry(old.name)
-        await asyncio.sleep(_DOWNTIME_S)
-        new = Mirror(old.mesh, old.number, old.version)
-        await new.connect()
-        remote.mirror = new
+        remote = self._remotes[self._mesh.nearest_first[-1]]
+        has_crashed = self._phase == "crashes"
+        remote.peer = await self._mesh.restart_peer(remote.peer, _DOWNTIME_S)
+        await self._pause(_SANDBOX_S)
         remote.announce_state()
-        for other in others:
-            other.mirror.announce_entry(new.name)
+        if has_crashed:
+            await self._pause(_TERMINATION_S)
+            remote.request_sweep()
+
+    def _resolve_addresses(self) -> None:
+        """Have a local pod and a simulated one each ask for the address of the other's teammate."""
+        local = next(self._askers)
+        remote = self._rng.choice(self._lasting_pods[local.team])
+        traffic.ask_for_address(local, remote, self._node.macs)
+        target = local.addresses[0].packed
+        destination = self._node.macs.get(target) if self._mesh.is_sparse else BROADCAST
+        self._remotes[remote.node].peer.send_frame(encode_arp_request(remote.addresses[0].packed, target, destination))
+
+    def _flood_request(self) -> None:
+        asker, asked = self._rng.choices(self._passing_pods, k=2)
+        self._remotes[asker.node].peer.send_frame(
+            encode_arp_request(asker.addresses[0].packed, asked.addresses[0].packed)
+        )
+
+    async def _reach_all_nodes(self) -> None:
+        """Begin the exchanges with all nodes, and return once each has had two."""
+        servers = [min(remote.pods) for remote in self._remotes.values()]
+        exchanges, turns = traffic.Exchanges(self._local_pods[0], servers, self._node.macs), itertools.cycle(servers)
+
+        async def exchange(server: Pod) -> None:
+            try:
+                await exchanges.exchange(server)
+            except OSError as error:
+                self._resets.append(f"to {server.addresses[0]}: {error!r}")
+
+        for _ in servers:
+            self._tasks.create_task(exchange(next(turns)))
+            await asyncio.sleep(1 / _NEW_NODES_PER_S)
+        self._repeat(_ROUND_S / len(servers), lambda: exchange(next(turns)))
+        await asyncio.sleep(_ROUND_S)
 
     # --- measuring ---
 
@@ -304,43 +344,86 @@ class Scenario:
         counts = await asyncio.to_thread(self._node.count_resources)
         self._print_values(counts | {"resets": len(self._resets), "unready": len(self._node.unready)})
 
+    async def _run_phases(self) -> dict[str, dict[str, float]]:
+        case, results = self._case, {}
+        self._repeat(_PROBE_S, self._node.probe)
+        self._repeat(case.watch_interval, self._print_resources)
+        for program in self._node.router, self._node.npc:
+            program.start_meter()
+        for self._phase in case.phases:
+            earlier = self._list_faults()
+            if self._phase == "all":
+                await self._reach_all_nodes()
+            restarts = self._repeat(_RESTART_S * (self._phase in ("restarts", "crashes")), self._restart_router)
+            results[self._phase] = values = await self._measure()
+            restarts.cancel()
+            values |= await self._count_faults(earlier)
+            self._print_values(values)
+        return results
+
     async def _measure(self) -> dict[str, float]:
         case, node = self._case, self._node
         programs = {"router": node.router, "`weave-npc`": node.npc}
-        earlier_failures = len(node.list_link_failures())
-        self._repeat(_PROBE_S, node.probe)
-        self._repeat(case.restart_interval, self._restart_router)
-        self._repeat(case.watch_interval, self._print_resources)
-        for program in programs.values():
-            program.start_meter()
+        sent_bytes, pod_events = api.read_sent_bytes(), api.RemotePodChange.sent
         started, before = time.monotonic(), {name: one.read_cpu_seconds() for name, one in programs.items()}
         await asyncio.sleep(case.seconds)
-        ended, results = time.monotonic(), {}
-        for name, program in programs.items():
-            results[f"{name}: CPU time, % of a core"] = (
-                100 * (program.read_cpu_seconds() - before[name]) / (ended - started)
-            )
-        add_times: list[float] = []
-        while len(add_times) < _TIMED_ADDS and time.monotonic() < ended + _MAX_ADD_PHASE_S:
-            add_times.append(await self._run_local_pod())
-        results |= {f"{name}: longest stall, ms": 1e3 * one.read_longest_stall() for name, one in programs.items()}
-        results |= {f"{name}: peak memory, MiB": one.read_memory("VmHWM") for name, one in programs.items()}
-        results["eBPF maps, MiB"] = node.router.read_map_memory()
-        results[ADD_TIME] = 1e3 * statistics.median(add_times)
+        ended = time.monotonic()
+        cpu = {
+            name: 100 * (one.read_cpu_seconds() - before[name]) / (ended - started) for name, one in programs.items()
+        }
+        others = {limits.API_BYTES: (api.read_sent_bytes() - sent_bytes) / 1e3 / (ended - started)}
+        others[limits.POD_EVENTS] = api.RemotePodChange.sent - pod_events
+        if self._phase == "steady":
+            others |= await self._time_operations()
+        stalls = {name: 1e3 * one.read_longest_stall(started) for name, one in programs.items()}
+        memory = {name: one.read_memory("VmHWM") for name, one in programs.items()}
+        results: dict[str, float] = {}
+        for label, values, combine in (
+            (limits.CPU, cpu, sum),
+            (limits.STALL, stalls, max),
+            (limits.MEMORY, memory, sum),
+        ):
+            results |= {label.replace("both", name): value for name, value in values.items()}
+            results[label] = combine(values.values())
         for program in programs.values() if case.profiles else ():
-            program.write_profile(ended)
-        return results | await self._count_faults(earlier_failures)
+            program.write_profile(self._phase, started, ended)
+        return results | {"eBPF maps, MiB": node.router.read_map_memory()} | others
 
-    async def _count_faults(self, earlier_link_failures: int) -> dict[str, float]:
-        failures, expected = (
-            self._node.list_link_failures()[earlier_link_failures:],
-            min(len(self._remotes), MAX_LINKS - 1),
+    async def _time_operations(self) -> dict[str, float]:
+        add_times, deadline = list[float](), time.monotonic() + _MAX_ADD_PHASE_S
+        while len(add_times) < _TIMED_ADDS and time.monotonic() < deadline:
+            add_times.append(await self._run_local_pod())
+        results = {limits.ADD_TIME: 1e3 * statistics.median(add_times)}
+        if not self._remotes:
+            return results
+        directed, flooded = self._kernels.arp_requests
+        results[limits.FLOODED] = (
+            100 * (flooded - self._earlier_requests[1]) / (directed + flooded - sum(self._earlier_requests))
         )
-        if self._case.restart_interval:
-            failures, expected = [line for line in failures if peer_name(self._load.nodes) not in line], expected - 1
-        failures = failures or ["not in the kernel at the end"] * (expected - await self._node.count_fast_links())
-        faults = {"connections reset": self._resets, "links lost": failures, "times unready": self._node.unready}
+        # These pods are the last to be replaced.
+        servers = [pod for pod in reversed(self._passing_pods) if not self._remotes[pod.node].peer.link][:_TIMED_FLOWS]
+        flows = [await self._time_flow(pod) for pod in servers]
+        results[limits.DIRECT_TIME] = max((seconds for seconds, _ in flows), default=0.0)
+        return results | {limits.LOST_PACKETS: sum(lost for _, lost in flows)}
+
+    async def _time_flow(self, server: Pod) -> tuple[float, int]:
+        client = self._local_pods[server.team]
+        return await traffic.time_new_flow(client, server, lambda: self._kernels.is_direct[server.node])
+
+    def _list_faults(self) -> dict[str, list[str]]:
+        restarting = [f"[{locate_node(number)}:" for number in self._mesh.nearest_first[-1:]]
+        restarting += map(peer_name, self._mesh.nearest_first[-1:])
+        failures = [line for line in self._node.list_link_failures() if not any(map(line.__contains__, restarting))]
+        return {limits.RESETS: [*self._resets], limits.LOST_LINKS: failures, limits.UNREADY: [*self._node.unready]}
+
+    async def _count_faults(self, earlier: Mapping[str, list[str]]) -> dict[str, float]:
+        faults = {label: reasons[len(earlier[label]) :] for label, reasons in self._list_faults().items()}
         for label, reasons in faults.items():
             if reasons:
                 self._print(f"{label}, such as: {reasons[0]}")
-        return {label: len(reasons) for label, reasons in faults.items()}
+        before = asyncio.get_running_loop().time() - _DOWNTIME_S
+        fast = await self._node.count_fast_links()
+        links = sum(peer.link is not None and peer.link.opened_at < before for peer in self._mesh.peers.values())
+        expected = len(self._remotes) if self._phase == "all" else links
+        counts = {label: len(reasons) for label, reasons in faults.items()}
+        return {limits.LINKS: links, limits.SLOW_LINKS: max(0, expected - fast), **counts}
