@@ -330,6 +330,12 @@ class ConnectionMaker:
         if self._stopped:
             return
         now = self._scheduler.now()
+        is_served = self._router.density.is_sparse and self.discovery.missing_neighbours() <= 0
+        if is_served and now < self._next_search and not self.book.redials:
+            # Every node of a cluster is a target, and every link on demand would have them all examined.
+            self._cancel_timer()
+            self._evaluate_by(self._next_search)
+            return
         if len(self._topology) > self._peer_count:
             self._grew_at = now
         self._peer_count = len(self._topology)

@@ -4,6 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from mesh.base.config import LIMITS
 from mesh.base.names import PeerName
 from mesh.peering import discovery
 from tests.mesh.sim import Network, Node
@@ -113,3 +114,19 @@ def test_neighbours_that_relay_nothing_do_not_count_towards_the_degree() -> None
     assert search.missing_neighbours() == 0 and all(map(search.has_room, names))
     joiner.router.routes.leaves = frozenset(names[1:])
     assert search.missing_neighbours() == 2 and list(filter(search.has_room, names)) == names[:1]
+
+
+@pytest.mark.parametrize(("degree", "searches"), [(1, 1), (9, 3)])
+def test_sparse_router_with_enough_neighbours_examines_its_targets_once_in_a_search_interval(degree, searches) -> None:
+    network = Network(limits=LIMITS._replace(sparse_above=1))
+    hub, _ = make_star(network, 2)
+    joiner = network.add(20, mesh_degree=degree, discovery=False)
+    joiner.connect([hub])
+    network.clock.run(30)
+    maker = joiner.router.connection_maker
+    maker.book.search_addresses = Mock(return_value=set())
+    for _ in range(3):
+        maker.evaluate_targets()
+    assert maker.book.search_addresses.call_count == searches
+    network.clock.run(1)
+    assert maker.book.search_addresses.call_count > 1
