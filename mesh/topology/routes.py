@@ -14,6 +14,7 @@ Source: docs/protocol/topology.md, "Routes".
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import repeat
 from random import Random
 
 from mesh.base.names import UNKNOWN, PeerName
@@ -322,14 +323,14 @@ class Routes:
         if start is None:
             return {}
         neighbours = self._links_of(start, symmetric=True) & ~(1 << start)
-        reached = neighbours | 1 << start
+        unreached = (1 << len(names)) - 1 ^ (neighbours | 1 << start)
         # Each level of the queue stays ordered by that neighbour, so the lowest one reaches a peer first.
         queue = [(number, names[number]) for number in sorted(_set_bits(neighbours), key=self._name_rank.__getitem__)]
         for number, parent in queue:
-            new = self._links_of(number, symmetric=True) & ~reached
-            if new and not self._leaf_bits >> number & 1:
-                reached |= new
-                queue += [(peer, parent) for peer in _set_bits(new)]
+            new = self._established[number] & unreached
+            if new and (new := new & self._established_to[number]) and not self._leaf_bits >> number & 1:
+                unreached ^= new
+                queue += zip(_set_bits(new), repeat(parent))
         return {names[number]: parent for number, parent in queue}
 
     def _find_all_broadcast_hops(self) -> dict[PeerName, tuple[PeerName, ...]]:
