@@ -28,7 +28,7 @@ from weave_py.shared.http.messages import HttpRoutes, Request, Response
 from weave_py.shared.ipam.inet6 import Families
 from weave_py.shared.ipam.interfaces import CHANNEL, Address
 from weave_py.shared.ipam.ranges import Subnet
-from weave_py.shared.ipam.ring import Ring
+from weave_py.shared.ipam.ring import Ring, TokenEntry
 from weave_py.shared.ipam.service import Ipam
 from weave_py.shared.ipam.wire import decode_state
 from weave_py.shared.log import create_prefixed_logger
@@ -334,6 +334,11 @@ def compute_ring_digest(ring: Ring) -> SubjectDigest:
 
     Versions are omitted: they change with every allocation, and lag.
     """
+    return _digest_ranges(Ring(ring.universe, tuple(TokenEntry(entry.token, entry.peer) for entry in ring.entries)))
+
+
+@lru_cache(maxsize=1)
+def _digest_ranges(ring: Ring) -> SubjectDigest:
     address = ring.universe.address
     ranges = [f"{address(span.start)} {span.size} {format_peer_name(entry.peer)}" for entry, span in ring.iter_ranges()]
     return SubjectDigest(compute_digest([*ranges, str(ring.universe)]).value, len(ranges))

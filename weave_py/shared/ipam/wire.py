@@ -6,6 +6,7 @@ elector sends a map, which may be empty, and an observer sends none. Source: doc
 
 from collections.abc import Mapping, Sequence
 from enum import IntEnum
+from functools import lru_cache
 from ipaddress import IPv4Address
 from types import MappingProxyType
 from typing import NamedTuple
@@ -121,6 +122,8 @@ def _copy_to_record(copy: RingCopy) -> _Ring:
 # --- decoding: GobError if malformed ---
 
 
+# A neighbour's gossip is merged, and then compared with the result.
+@lru_cache(maxsize=1)
 def decode_state(payload: bytes) -> IpamState:
     """Decode gossip, a broadcast, or the body of a ring update. Raises GobError."""
     if len(payload) > MAX_STATE_BYTES:
