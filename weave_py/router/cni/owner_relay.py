@@ -22,6 +22,8 @@ _RETRY_S = 0.25
 _MAX_LINE_BYTES = 2 << 20
 # A weave-npc that falls further behind gets a new connection, with the present state.
 _MAX_BACKLOG_BYTES = 64 << 20
+# In a sparse mesh, changes are sent at most this often. They never pause, and each batch costs weave-npc a commit.
+_SPARSE_BATCH_S = 0.4
 
 
 class OwnerRelay(Component):
@@ -35,6 +37,8 @@ class OwnerRelay(Component):
         self._path = path or npc_client.find_socket()
         self._table = OwnerTable(self._forward_changes)
         self._writer: asyncio.StreamWriter | None = None
+        self._unsent = bytearray()
+        self._is_batching = False
 
     def open_channels(self, open_channel: OpenChannel) -> None:
         self._replica = Replica(CHANNEL, open_channel, OwnerCodec(), self._table)
@@ -48,6 +52,7 @@ class OwnerRelay(Component):
                     await self._relay_rows(reader, writer)
                 finally:
                     self._writer = None
+                    self._unsent.clear()
                     writer.transport.abort()
                     self._mark_outdated()
             await asyncio.sleep(_RETRY_S)
@@ -77,7 +82,17 @@ class OwnerRelay(Component):
         self._forward_changes(None, {"peer": self._ourself, "sparse": self._density.is_sparse})
 
     def _forward_changes(self, host: PeerName | None, changes: Mapping[str, object]) -> None:
-        if self._writer is not None and not self._writer.is_closing():
-            self._writer.write(json.dumps((host, changes)).encode() + b"\n")
+        if self._writer is not None:
+            self._unsent += json.dumps((host, changes)).encode() + b"\n"
+            if not self._is_batching:
+                self._send_batch()
+
+    def _send_batch(self) -> None:
+        batch, self._unsent = self._unsent, bytearray()
+        self._is_batching = bool(batch) and self._density.is_sparse
+        if self._is_batching:
+            asyncio.get_running_loop().call_later(_SPARSE_BATCH_S, self._send_batch)
+        if batch and self._writer is not None and not self._writer.is_closing():
+            self._writer.write(batch)
             if self._writer.transport.get_write_buffer_size() > _MAX_BACKLOG_BYTES:
                 self._writer.transport.abort()
