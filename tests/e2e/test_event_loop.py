@@ -80,6 +80,7 @@ def test_event_loop_of_a_joined_host_never_waits(guard: Path) -> None:
         run_ok(hub, "weave dns-remove one -h one.weave.local && weave detach one")
         run_ok(laptop, "ip netns delete two")
         await_success(hub, "! weave status dns | grep -w two")
+        run_ok(hub, "weave access group laptop guests")
         run_ok(hub, "weave revoke laptop")
     assert not (waits := list_waits(guard)), "\n".join(waits)
 

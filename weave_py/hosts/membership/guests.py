@@ -5,7 +5,7 @@ addresses, if the mesh has guests or rules at all. An honest member sends its do
 Source: docs/protocol/host-keys.md, "Guests".
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from ipaddress import ip_address
 
 from mesh.base.names import PeerName
@@ -52,13 +52,16 @@ class Confinement(Component):
 
     def _apply_document(self, *, is_stored: bool = False) -> None:
         previous = self._listed
-        self._listed = {
+        names = {member.peer: member.name for member in self._members.list_valid()}
+        # A revoked guest's names and bindings last until it has left the topology.
+        revoked: Guests = {peer: () for peer in previous if peer not in names and self._core.router.knows(peer)}
+        self._listed = {**revoked} | {
             peer: tuple(ip_address(text).packed for text in texts) for peer, texts in self._members.guests.items()
         }
         self._confine_links()
         if not (self._listed or previous):
             return
-        self._restrict_state()
+        self._restrict_state(names)
         self._checker.wake(0 if self._problem.is_set else None)
         # The kernel keeps a former member's path for a while. An invited host has never had one.
         for member in () if is_stored else self._members.list_valid():
@@ -74,16 +77,15 @@ class Confinement(Component):
             self._applied = guests, is_guest
             self._core.datapaths.set_guests(guests, is_guest=is_guest)
 
-    def _restrict_state(self) -> None:
+    def _restrict_state(self, names: Mapping[PeerName, str]) -> None:
         core, router = self._core, self._core.router
         if (leaves := frozenset(self._listed)) != router.routes.leaves:
             router.routes.leaves = leaves
             router.request_routes()
             router.connection_maker.request_search()
-        others = [each for each in self._members.list_valid() if each.peer in leaves and each.peer != router.ourself]
-        core.bindings.table.ignore_hosts({each.peer for each in others})
+        core.bindings.table.ignore_hosts(others := leaves - {router.ourself})
         if core.dns is not None:
-            core.dns.restrict_hosts({each.peer: (each.name, self._listed[each.peer]) for each in others})
+            core.dns.restrict_hosts({peer: (names.get(peer, ""), self._listed[peer]) for peer in others})
         if core.ipam is not None:
             core.ipam.is_guest = router.ourself in leaves
 
