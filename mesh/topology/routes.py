@@ -334,14 +334,39 @@ class Routes:
         return {names[number]: parent for number, parent in queue}
 
     def _find_all_broadcast_hops(self) -> dict[PeerName, tuple[PeerName, ...]]:
-        """Our next hops in every source's tree. A search from a neighbour finds the trees in which it is our child."""
-        ourself = self._topology.ourself.name
+        """Our next hops in every source's tree.
+
+        A neighbour is our child if the source is nearer to us than to it, and than to its neighbours with lower names.
+        """
+        names, ourself = self._names, self._index[self._topology.ourself.name]
         hops: dict[PeerName, tuple[PeerName, ...]] = dict.fromkeys(self._index, ())
-        for neighbour in sorted(self.list_neighbours(ourself)):
-            for source, parent in self._find_parents(neighbour).items():
-                if parent == ourself:
-                    hops[source] += (neighbour,)
+        # A leaf forwards only its own floods.
+        ours = [1 << ourself] if self._leaf_bits >> ourself & 1 else list(self._spread_from(ourself, 0))
+        for child in sorted(_set_bits(self._links_of(ourself, symmetric=True)), key=self._name_rank.__getitem__):
+            theirs = self._spread_from(child, self._links_of(child, symmetric=True) & self._lower_names)
+            sources = rivals = 0
+            for reached in ours:
+                rivals = next(theirs, rivals)
+                sources |= reached & ~rivals
+            for source in _set_bits(sources):
+                hops[names[source]] += (names[child],)
         return hops
+
+    def _spread_from(self, start: int, others: int) -> Iterator[int]:
+        """Yield the peers within 0, 1, 2, ... links of this peer or of the `others`, as bits."""
+        reached = 1 << start | others
+        level, everybody = 1 << start | others & ~self._leaf_bits, (1 << len(self._names)) - 1
+        yield reached
+        while level and (unreached := everybody ^ reached):
+            new = 0
+            if level.bit_count() < unreached.bit_count():
+                for number in _set_bits(level):
+                    new |= self._links_of(number, symmetric=True)
+            else:
+                new = sum(1 << peer for peer in _set_bits(unreached) if self._links_of(peer, symmetric=True) & level)
+            level = new & unreached & ~self._leaf_bits
+            reached |= new
+            yield reached
 
     def _broadcast_hops(self, source: PeerName, *, symmetric: bool) -> tuple[PeerName, ...]:
         """The peers not yet reached when the breadth-first search from `source` arrives at us."""

@@ -260,7 +260,7 @@ def test_neighbours_are_drawn_by_number_of_peers_behind_them() -> None:
     assert drawn[PeerName(1)] > drawn[PeerName(2)] > drawn[PeerName(12)]
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(10))
 def test_sparse_mesh_finds_all_flood_trees_without_a_search_from_each_source(seed: int, monkeypatch: Any) -> None:
     rng, names = Random(seed), [PeerName(number) for number in range(1, 81)]
     pairs = {pair for name in names for other in rng.sample(names, 2) for pair in ((name, other), (other, name))}
@@ -274,6 +274,10 @@ def test_sparse_mesh_finds_all_flood_trees_without_a_search_from_each_source(see
         patch.delattr(Routes, "_broadcast_hops")
         assert sum(map(len, map(routes.broadcast, names))) > len(routes.broadcast(PeerName(40)))
     assert_plain_tables(made, routes)
+    for leaves in (rng.sample(names, 20), [*rng.sample(names, 5), PeerName(40)]):
+        routes.leaves = frozenset(leaves)
+        routes.recalculate()
+        assert routes._find_all_broadcast_hops() == {one: routes._broadcast_hops(one, symmetric=True) for one in names}
 
 
 def compute_routes(ourself: int, edges: set[tuple[int, int]], leaves: set[int]) -> Routes:
