@@ -36,6 +36,8 @@ from mesh.topology.local_router import LocalRouter
 
 # The idle links through NAT that one round probes. Further ones take turns.
 _NAT_PROBES = 8
+# All links of a sparse mesh together get at most this many samples in a second.
+_SPARSE_SAMPLES_PER_S = 20
 
 
 class Failover:
@@ -327,6 +329,9 @@ class Failover:
         links, self._busy, self._timer = self._busy, {}, None
         # Samples only measure links that are known to work, so many such links share them.
         interval = self._timing.probe_sample * interval_scale(len(links))
+        if self._router.density.is_sparse:
+            # Thousands of links may take turns at being busy.
+            interval = max(interval, len(self._links) / _SPARSE_SAMPLES_PER_S)
         for link in links:
             bypasses, routed = link.detector.bypasses, self._is_routed(link)
             if link.connection.active and link.tick(now, routed=routed, late=late, sample_interval=interval):

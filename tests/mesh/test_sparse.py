@@ -1,6 +1,7 @@
 """A sparse mesh: which links are listed, and how the others are opened, used and closed."""
 
 from contextlib import ExitStack
+from unittest.mock import Mock
 
 import pytest
 
@@ -231,3 +232,18 @@ def test_malformed_listing_message_ends_the_connection(payload: bytes) -> None:
     one.router.connections[PeerName(2)].send(ExtensionTag.LISTING, payload)
     network.clock.run(0.1)
     assert isinstance(connection.error, ProtocolError)
+
+
+def test_links_of_a_sparse_mesh_share_a_limited_number_of_samples(monkeypatch: pytest.MonkeyPatch) -> None:
+    mesh, one, other = start_sparse()
+    mesh.stream(one, other, INTERVAL, answered=True)
+    mesh.clock.run(2)
+    history = mesh.router(one).failover.find_link(PeerName(other)).detector.history
+
+    def count_samples(per_second: float) -> int:
+        monkeypatch.setattr("mesh.failover.links._SPARSE_SAMPLES_PER_S", per_second)
+        history.add = add = Mock(wraps=history.add)
+        mesh.clock.run(6)
+        return add.call_count
+
+    assert count_samples(20) >= 4 and count_samples(0.1) == 0
