@@ -37,7 +37,7 @@ def _find_unreached(
     queue = deque(answering)
     while queue and unreached:
         entry = topology.get(queue.popleft())
-        if entry is not None and (linked := entry.links.keys() & unreached):
+        if entry is not None and (linked := unreached.intersection(entry.links)):
             fields = read_fields(entry.name)
             reached = [peer for peer in linked if format_stalled_key(peer) not in fields]
             unreached.difference_update(reached)
