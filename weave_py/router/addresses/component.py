@@ -95,6 +95,8 @@ class IpamComponent(Component):
         self._no_masq_local = settings.no_masq_local
         self._server_manages_address = settings.names is not None and settings.dns_address is None
         self._local_networks: list[IPv4Network] = []
+        # The ring from which those were derived.
+        self._local_ring: Ring | None = None
         self._prefix_changed = Problem(IPV6_PREFIX_CHANGED, log)
         self._has_checked_prefixes = False
         self._applied_families: Families | None = None
@@ -295,12 +297,14 @@ class IpamComponent(Component):
         )
 
     async def _update_local_networks(self) -> None:
+        if (ring := self.service.latest_ring) is self._local_ring:
+            return
         networks: list[IPv4Network] = []
-        for span in self.service.latest_ring.ranges_of(parse_peer_name(self._ourself)):
+        for span in ring.ranges_of(parse_peer_name(self._ourself)):
             networks += summarize_address_range(IPv4Address(span.start), IPv4Address(span.end - 1))
         if networks != self._local_networks:
             await self._exposure.set_local_networks(networks)
-            self._local_networks = networks
+        self._local_ring, self._local_networks = ring, networks
 
     # --- status ---
 
