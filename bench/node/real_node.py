@@ -38,6 +38,7 @@ from lab.router import peer_name
 from linux.ethtool import disable_checksum_offload
 from weave_py.kubernetes.node.peers import NETWORK_UNAVAILABLE, condition_of
 from weave_py.shared.kube_api.resource import Object
+from weave_py.shared.runtime import npc_client
 
 _STATE = Path("/run/state")
 _CNI_CONFIGURATION = json.dumps({"cniVersion": "1.0.0", "name": "weave", "type": "weave-net", "hairpinMode": True})
@@ -110,6 +111,11 @@ class RealNode:
                 if not (self.router.list_pids() and self.npc.list_pids() and time.monotonic() < deadline):
                     raise
             await asyncio.sleep(0.5)
+
+    async def query_flows(self) -> None:
+        response = await npc_client.send_request(npc_client.SOCKET, {"ask": "flows", "seconds": 1}, _TIMEOUT_S)
+        if "error" in response:
+            raise LabError(f"weave-npc: {response['error']}")
 
     async def probe(self) -> None:
         for port, path in ((_HTTP_PORT, "/ready"), (_NPC_PORT, "/readyz")):

@@ -114,6 +114,8 @@ class Scenario:
                 # take seconds, and reach into the measurement or not by chance.
                 await asyncio.sleep(TIMING.review_round)
                 await self._fill_tables()
+                # The recording of flows dumps conntrack so rarely that this takes 0.1 % of a core. A query does it now.
+                await self._node.query_flows()
                 self._start_loads()
                 await asyncio.sleep(_WARM_UP_S)
                 self._earlier_requests = tuple(self._kernels.arp_requests)
