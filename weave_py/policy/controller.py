@@ -16,7 +16,7 @@ import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from linux.nft.wire import NftError
 from weave_py.policy import problems
@@ -36,9 +36,12 @@ from weave_py.policy.model.pods import DirtyKeys
 from weave_py.policy.review import ConnectionReview
 from weave_py.policy.statistics import Statistics
 from weave_py.policy.timing import TIMING
-from weave_py.shared.kube_api.client import KubeClient
 from weave_py.shared.runtime.problems import Problem
 from weave_py.shared.runtime.waiting import wait_for_event
+
+if TYPE_CHECKING:
+    # With access rules there is no API server, and its client takes long to import.
+    from weave_py.shared.kube_api.client import KubeClient
 
 # Changes within this time after a commit are batched, so that a burst of events costs few transactions.
 _BATCH_WINDOW_S = 0.03
@@ -87,7 +90,7 @@ class Controller:
         *,
         keep_established: bool = False,
         admitted: AdmittedPods | None = None,
-        client: KubeClient | None = None,
+        client: "KubeClient | None" = None,
         observe: Callable[[float, bool], None] = lambda seconds, full: None,
     ) -> None:
         self.model = model

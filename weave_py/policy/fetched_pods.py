@@ -8,20 +8,23 @@ import contextlib
 import logging
 from collections.abc import Callable, Iterable, Mapping
 from http import HTTPStatus
+from typing import TYPE_CHECKING
 
 from weave_py.policy.model.cluster import Model
 from weave_py.policy.model.objects import Pod, PodKey, parse_pod
 from weave_py.policy.timing import TIMING
-from weave_py.shared.kube_api.client import KubeClient
 from weave_py.shared.kube_api.errors import KubeError
 from weave_py.shared.kube_api.resource import PODS
+
+if TYPE_CHECKING:
+    from weave_py.shared.kube_api.client import KubeClient
 
 _POLL_INTERVAL_S = 10.0
 
 
 class FetchedPods:
     def __init__(
-        self, client: KubeClient | None, model: Model, node: str, on_change: Callable[[], None], log: logging.Logger
+        self, client: "KubeClient | None", model: Model, node: str, on_change: Callable[[], None], log: logging.Logger
     ) -> None:
         self._client = client
         self._model = model
@@ -78,7 +81,7 @@ class FetchedPods:
             self._on_change()
 
 
-async def fetch_pod(client: KubeClient, key: PodKey) -> Pod | None:
+async def fetch_pod(client: "KubeClient", key: PodKey) -> Pod | None:
     """Read a pod from the API server; None if there is no such pod. Raises KubeError, TimeoutError."""
     try:
         async with asyncio.timeout(TIMING.pod_fetch_timeout):

@@ -34,8 +34,10 @@ _NOT_ENFORCED = ProblemType(
     "the access rules are not in force on this host: {error}",
     "remove the cause, which the router's log may name; the router then recovers by itself",
 )
-# weave-npc is asked for its faults this often, and is replaced if an answer takes as long.
+# weave-npc is asked for its faults this often.
 _CHECK_INTERVAL_S = 30.0
+# It is replaced if an answer takes this long. On a host that needs longer to start it, rules would never be in force.
+_ANSWER_TIMEOUT_S = 120.0
 _RETRY_S, _EXIT_TIMEOUT_S = 1.0, 3.0
 _MAX_LINE_BYTES = 16 << 20
 # All owners are written at once, so a larger mesh stores them less often.
@@ -67,12 +69,12 @@ class NpcProcess:
         async with self._lock:
             line = b""
             try:
-                async with asyncio.timeout(_CHECK_INTERVAL_S):
+                async with asyncio.timeout(_ANSWER_TIMEOUT_S):
                     if not self._process.stdin.is_closing():
                         self._process.stdin.write(json.dumps(request).encode() + b"\n")
                         line = await self._process.stdout.readline()
             except TimeoutError:
-                raise OSError(f"weave-npc has not answered for {_CHECK_INTERVAL_S:.0f} s") from None
+                raise OSError(f"weave-npc has not answered for {_ANSWER_TIMEOUT_S:.0f} s") from None
             finally:
                 if not line.endswith(b"\n"):
                     self._kill()

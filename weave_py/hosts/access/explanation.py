@@ -138,4 +138,4 @@ def _describe_route(judge: Judge, client: End, gateways: Sequence[PeerName]) -> 
     if gateways:
         yield "if the address is the gateway's own, the lines for that host apply instead"
     else:
-        yield "no host or container has the address, and no approved route leads to it"
+        yield "the address is not known in the mesh and has no route there; packets outside the mesh are not filtered"

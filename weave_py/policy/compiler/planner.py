@@ -131,7 +131,7 @@ class Planner:
         self.remote_ingress = RemoteIngress(model, node, self._editor, self._sets)
         self.group_egress = GroupEgress(model, self._editor, self._sets, options)
         self.hidden_clients = HiddenClients(model, node, self._editor, self._sets)
-        self.hosts = model.guard and HostRules(model, model.guard, self._editor, self._sets, options)
+        self.hosts = HostRules(model, model.guard, self._editor, self._sets, options) if model.guard else None
         self._local_addresses: dict[PodKey, tuple[bytes, ...]] = {}
         self._base_layout: object = None
         self._node_state: object = None

@@ -27,9 +27,9 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Mapp
 from dataclasses import dataclass, replace
 from http import HTTPStatus
 from random import Random
+from typing import TYPE_CHECKING
 
 from mesh.base.notices import Notices
-from weave_py.shared.kube_api.client import KubeClient
 from weave_py.shared.kube_api.errors import ApiError, KubeError, TransportError
 from weave_py.shared.kube_api.reflector import (
     Applied,
@@ -43,6 +43,9 @@ from weave_py.shared.kube_api.reflector import (
     WatchRequest,
 )
 from weave_py.shared.kube_api.resource import Resource
+
+if TYPE_CHECKING:
+    from weave_py.shared.kube_api.client import KubeClient
 
 # A custom resource that is missing or forbidden is polled at the first interval; other errors use the second.
 _DISCOVERY_INTERVAL_S = 10.0
@@ -111,7 +114,7 @@ class Informer(Reflector):
         """The seconds since the API server last sent anything for this resource."""
         return self._clock() - self._last_message_at
 
-    async def run(self, client: KubeClient, on_change: Callable[[Change], Awaitable[None] | None]) -> None:
+    async def run(self, client: "KubeClient", on_change: Callable[[Change], Awaitable[None] | None]) -> None:
         """Run until cancelled, or until `on_change` raises. If that is asynchronous, the next change waits for it."""
         # With generators, a KubeError of `on_change` cannot pass for a failure of the watch.
         changes = self._discover_and_watch(client) if self._optional else self._list_and_watch(client)
@@ -138,7 +141,7 @@ class Informer(Reflector):
         """Report that an optional resource is forbidden, or that its discovery failed. It is tried again."""
         self._notices.replace(str(error))
 
-    async def _discover_and_watch(self, client: KubeClient) -> AsyncGenerator[Change, None]:
+    async def _discover_and_watch(self, client: "KubeClient") -> AsyncGenerator[Change, None]:
         while True:
             pause = _DISCOVERY_INTERVAL_S
             try:
@@ -161,7 +164,7 @@ class Informer(Reflector):
                 self.restart_list()
             await self._sleep(pause)
 
-    async def _list_and_watch(self, client: KubeClient) -> AsyncGenerator[Event, None]:
+    async def _list_and_watch(self, client: "KubeClient") -> AsyncGenerator[Event, None]:
         while True:
             try:
                 match self.next_action():
@@ -190,7 +193,7 @@ class Informer(Reflector):
                 level = logging.WARNING if self.failures == 1 else logging.DEBUG
                 self._log.log(level, "[kube] watching %s: %s", self._resource.plural, error)
 
-    async def _run_watch(self, client: KubeClient, request: WatchRequest) -> AsyncGenerator[Event, None]:
+    async def _run_watch(self, client: "KubeClient", request: WatchRequest) -> AsyncGenerator[Event, None]:
         """Yield the events of one watch request."""
         batches = client.stream(self._resource, self._namespace, self._query | request.query, limit=request.limit)
         async with contextlib.aclosing(batches):
@@ -218,7 +221,7 @@ class Informer(Reflector):
             self._pending_read = None
 
 
-async def _discover_version(client: KubeClient, resource: Resource) -> str:
+async def _discover_version(client: "KubeClient", resource: Resource) -> str:
     """The most preferred version of the group that has the resource; empty if none has. Raises KubeError."""
     try:
         group = await client.get_path(f"/apis/{resource.group}")

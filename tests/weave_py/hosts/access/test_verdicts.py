@@ -1,5 +1,7 @@
 """What `explain` and the tests of a file say, with the policy engine but without a kernel."""
 
+import subprocess
+import sys
 from ipaddress import ip_address
 
 import pytest
@@ -105,3 +107,8 @@ def test_test_of_a_file_must_hold_for_all_that_it_names(test, failure):
     failures = list(Judge(parse_rules(f"{RULES}test {test}"), HOSTS, []).list_failed_tests())
     expected = f"line 7: the test fails, since {failure}"
     assert [text[: len(expected)] for text in failures] == [expected] * bool(failure)
+
+
+def test_weave_npc_for_access_rules_imports_no_client_of_an_api_server():
+    program = "import sys, weave_py.hosts.access.npc; sys.exit('aiohttp' in sys.modules)"
+    subprocess.run([sys.executable, "-c", program], check=True)
