@@ -123,7 +123,7 @@ def count_hops(links: frozenset[tuple[str, str, bool]], one: int, other: int) ->
     return hops
 
 
-def test_unlisted_link_outlasts_its_routers_and_falls_back_to_relays() -> None:
+def test_unlisted_link_forwards_while_its_router_is_away() -> None:
     with cluster(fastdp=True) as testbed:
         one, other = start_sparse(testbed)
         attached = containers(testbed)
@@ -137,12 +137,24 @@ def test_unlisted_link_outlasts_its_routers_and_falls_back_to_relays() -> None:
                 time.sleep(2)
                 testbed.start(other, [1])
             wait_until("the flow is direct", lambda: is_direct(testbed, one, other, "fastdp"), 30)
-        await_sparse(testbed)
+
+
+def test_blocked_unlisted_link_falls_back_to_relays_and_is_reported() -> None:
+    with cluster(fastdp=True) as testbed:
+        one, other = start_sparse(testbed)
+        attached = containers(testbed)
+        with expect_no_loss(attached[one], other):
+            wait_until("the flow is direct", lambda: is_direct(testbed, one, other, "fastdp"), 30)
         testbed.underlay.block(one, other)
         wait_until("relays carry the flow", lambda: ping(attached[one], f"10.32.0.{other}", count=10), 30)
         with expect_no_loss(attached[one], other):
-            finding = f"no connection to {testbed.address(other)}"
-            wait_until("the doctor says why", lambda: finding in testbed.routers[one].weave("doctor", check=False), 60)
+            await_finding(testbed, one, f"frames to host{other} are relayed")
+            testbed.underlay.block(one, other, "tcp")
+            await_finding(testbed, one, f"no connection to {testbed.address(other)}")
+
+
+def await_finding(testbed: Cluster, number: int, text: str) -> None:
+    wait_until(f"the doctor says: {text}", lambda: text in testbed.routers[number].weave("doctor", check=False), 60, 2)
 
 
 def test_host_without_ebpf_uses_sleeve_on_unlisted_links() -> None:
