@@ -98,11 +98,18 @@ def _prepare_gate() -> bool:
         return _prepare_cluster("--without-previous") and guest.result() and system.result() and package.result()
 
 
+def _run_chaos_and_guest() -> bool:
+    """Chaos mostly waits, so the guest uses the idle time."""
+    command = ("chrt", "--idle", "0", "script/test-guest", "--strict-skips", _ESP_TEST)
+    with ThreadPoolExecutor(1) as pool:
+        guest = pool.submit(_run, *command, variables={"WEAVE_GUEST_PACKAGE": "1"})
+        return all((run_tests([*_GATE, _CHAOS_TESTS]), guest.result()))
+
+
 GATE: dict[str, Stage] = {
     "quick": lambda: run_quick_stage("--strict-skips"),
     "images": _prepare_gate,
     "hosts": lambda: run_tests(_GATE),
-    "guest": lambda: _run("script/test-guest", "--strict-skips", _ESP_TEST, variables={"WEAVE_GUEST_PACKAGE": "1"}),
-    "chaos": lambda: run_tests([*_GATE, _CHAOS_TESTS]),
+    "chaos-and-guest": _run_chaos_and_guest,
     "cluster": lambda: _run_pytest(*_GATE, "--exitfirst", "--durations=5", CLUSTER_TESTS, workers=0),
 }
