@@ -59,7 +59,9 @@ def test_option_changes_only_its_property_of_the_variant() -> None:
 def test_plans_cover_every_kind_and_variant() -> None:
     plans = [make_plan(seed, Options(steps=40)) for seed in range(40)]
     assert {kind for plan in plans for step in plan.steps for kind in step.kinds} == set(Kind) == set(INJECTORS)
-    assert len({(plan.variant.topology, plan.variant.password) for plan in plans}) == 2 * len(set(Topology) - {Topology.SPARSE})
+    assert len({(plan.variant.topology, plan.variant.password) for plan in plans}) == 2 * len(
+        set(Topology) - {Topology.SPARSE}
+    )
 
 
 def test_plans_send_no_command_to_a_router_that_is_away() -> None:

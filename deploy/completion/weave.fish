@@ -29,7 +29,7 @@ complete -c weave -n '__fish_seen_subcommand_from launch' -l no-discovery -d 'co
 complete -c weave -n '__fish_seen_subcommand_from launch' -l no-nat-traversal -d 'make no direct links through NAT gateways; other peers relay instead'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l exclude-underlay -d 'offer no addresses of these networks and interfaces, and seek no peers there; comma-separated'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l fwmark -d 'firewall mark of control connections and sleeve, so that routing rules can exempt them'
-complete -c weave -n '__fish_seen_subcommand_from launch' -l conn-limit -d 'maximum number of connections, except those on demand; 0: no limit'
+complete -c weave -n '__fish_seen_subcommand_from launch' -l conn-limit -d 'most connections, except those on demand; 0: no limit'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l mesh-degree -d 'connect to about this many peers and reach the others through them; 0: all, up to 256 peers'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l min-protocol-version -d 'oldest version of the mesh protocol to accept: 1 or 2'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l resume -d 'connect to the previous router"s peers; give no peers with this flag'

@@ -76,6 +76,7 @@ def test_one_of_two_routers_dials_however_stale_their_entries_are(links, listed)
             connections=dict.fromkeys(range(10, 10 + links)),
             neighbours=dict.fromkeys(range(10, 10 + links)),
             density=None,
+            routes=None,
             topology=topology,
             config=MeshConfig(ourself, ""),
         )

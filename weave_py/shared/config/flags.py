@@ -52,7 +52,7 @@ class MeshFlags(FlagSet):
     fwmark = Flag("--fwmark", values.parse_fwmark,
         "firewall mark of control connections and sleeve, so that routing rules can exempt them", "mark",
         example="0x57", default_text="0x57 with --key-file or --accept-routes, else none")
-    conn_limit = Flag("--conn-limit", parse_count, "maximum number of connections, except those on demand; 0: no limit", "number",
+    conn_limit = Flag("--conn-limit", parse_count, "most connections, except those on demand; 0: no limit", "number",
         default=DEFAULT_CONNECTION_LIMIT, example="2000")
     mesh_degree = Flag("--mesh-degree", lambda text: parse_count(text) or None,
         "connect to about this many peers and reach the others through them; 0: all, up to 256 peers", "number",
