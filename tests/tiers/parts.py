@@ -151,6 +151,7 @@ _IN_GUESTS = {
     "senders": ("tests/e2e/test_local_senders.py tests/e2e/test_forged_frames.py", ""),
     "balancers": ("tests/e2e/test_ipvs_clients.py", "weave_py/router/bridge"),
     "raw-sockets": ("tests/e2e/test_raw_sockets.py", ""),
+    "access": ("tests/weave_py/hosts/access/test_npc.py", "weave_py/hosts/access"),
     "policy": ("tests/weave_py/policy/test_ipvs.py tests/weave_py/policy/standalone/test_backends.py", ""),
     "other": (
         "tests/weave_py/kubernetes/http_policy/test_paths.py tests/weave_py/router/flow_cache/test_scan.py"

@@ -215,7 +215,8 @@ class HostRules:
         for policy in self._list_own_policies():
             to_blocks = PolicyRule(policy.routed, (), ())
             for matches in combine_conditions(to_blocks, Direction.EGRESS, self._name_set) if policy.routed else ():
-                yield from self._compile_policy(policy, *matches)
+                # nft could not load a saved ruleset with a rule that compares addresses of both families.
+                yield from filter(_has_one_family, self._compile_policy(policy, *matches))
         yield from _make_denial(own_class)
 
     # --- nodes ---
@@ -290,6 +291,10 @@ class HostRules:
 
 def _when(*matches: Match, then: plan.Action) -> Rule:
     return Rule(matches, (then,))
+
+
+def _has_one_family(rule: Rule) -> bool:
+    return len({match.fields[0].size for match in rule.matches if isinstance(match, InSet)}) <= 1
 
 
 def _make_denial(counter: str, *matches: Match) -> tuple[Rule, Rule]:
