@@ -75,7 +75,7 @@ def measure(count: int, degree: int, *, modelled: bool) -> Table:
     """Return the table of one mesh."""
     # A garbage collection visits the objects of all routers, but would be charged to one.
     gc.disable()
-    network = Network(5, limits=LIMITS._replace(peers=max(LIMITS.peers, 2 * count)))
+    network = Network(5, limits=LIMITS._replace(peers=max(LIMITS.peers, 2 * count), members=2 * count))
     mesh: Mesh = (ModelledMesh if modelled else WholeMesh)(network, count, degree)
     metered, clock = mesh.metered, network.clock
     rows: list[Sequence[Value]] = []

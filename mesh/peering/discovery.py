@@ -60,7 +60,10 @@ class Discovery:
     def missing_neighbours(self) -> int:
         """With a limited degree, how many peers to dial now: half of the shortfall, since others dial us too."""
         relays = len(self._neighbours) - len(self._neighbours.keys() & self._routes.leaves)
-        return ((self._density.degree or 0) - relays + 1) // 2
+        degree = self._density.degree or 0
+        if self._density.is_sparse and self._config.is_at_limit(degree):
+            degree, relays = self._config.conn_limit, len(self._neighbours)
+        return (degree - relays + 1) // 2
 
     def has_room(self, name: PeerName) -> bool:
         """Whether a peer relays, and with our degree would accept another neighbour, with a margin for races."""

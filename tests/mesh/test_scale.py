@@ -89,7 +89,7 @@ def test_one_of_two_routers_dials_however_stale_their_entries_are(links, listed)
 
 @pytest.mark.release
 def test_routes_follow_within_seconds_among_thousands() -> None:
-    network, count = Network(5), 3000
+    network, count = Network(5, limits=LIMITS._replace(members=4000)), 3000
     mesh = ModelledMesh(network, count, 6)
     assert network.clock.run(5, make_convergence_test(network, range(1, count + 1)))
     network.clock.run(50)

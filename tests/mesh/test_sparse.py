@@ -106,6 +106,19 @@ def test_change_to_sparse_and_back_stops_no_flow(seed: int) -> None:
 
 
 @pytest.mark.release
+def test_connection_limit_counts_only_listed_links() -> None:
+    mesh = SparseMesh(THRESHOLD + 1)
+    limited = mesh.add(20, conn_limit=2)
+    limited.connect([mesh.nodes[2]])
+    mesh.settle()
+    for other in range(1, THRESHOLD + 2):
+        mesh.stream(20, other, 1.0)
+    mesh.settle()
+    assert len(limited.router.neighbours) == 2
+    assert all(mesh.is_direct(20, other) for other in range(1, THRESHOLD + 2))
+
+
+@pytest.mark.release
 def test_seed_of_all_hosts_lists_few_links() -> None:
     mesh = SparseMesh(THRESHOLD + 1)
     for number in range(THRESHOLD + 2, 40):
