@@ -48,7 +48,9 @@ def test_mesh_converges_without_loops_after_a_crash_and_a_join(count: int) -> No
     gc.disable()
     try:
         network = form_mesh(count)
-        assert network.clock.run(30, network.agree, check=2) and all(node.router.density.is_sparse for node in network.nodes.values())
+        assert network.clock.run(30, network.agree, check=2) and all(
+            node.router.density.is_sparse for node in network.nodes.values()
+        )
         network.nodes[count].die()
         joiner = network.add(count + 1)
         joiner.connect([network.nodes[1]])

@@ -26,13 +26,17 @@ _KEEP_LABEL_S = 300.0
 _ROUTERS = {"labelSelector": f"name={NAME}"}
 
 
+def _is_labelled(node: Object) -> bool:
+    return FULL_LABEL in node["metadata"]["labels"]
+
+
 class NodeRoom:
     """This node's label, and its readiness for a pending successor. `count_pods` is None until it is known."""
 
     def __init__(self, node: str, count_pods: Callable[[], int | None], log: logging.Logger) -> None:
         self._node, self._count_pods = node, count_pods
         self._failures = Notices(log, logging.WARNING, "[kube] keeping room for an update: %s; trying again")
-        self._obstacles = Notices(log, logging.INFO, "The update of this full node waits for the new pod of %s")
+        self._obstacles = Notices(log, logging.WARNING, "The update of this full node waits for the new pod of %s")
         # Set it when a pod of this node has changed.
         self.changed = asyncio.Event()
         self._full_at = -math.inf
@@ -78,11 +82,14 @@ class NodeRoom:
         return wanted is not None
 
     async def _is_safe(self, client: KubeClient, nodes: Informer, successor: Object) -> bool:
-        """Return whether a pod's revision works on all live nodes. A broken one must not reach all full nodes."""
-        pods = (await client.list(PODS, NAMESPACE, query=_ROUTERS, limit=0)).get("items") or []
-        unready = (pod for pod in pods if get_revision(pod) == get_revision(successor) and not is_ready(pod))
-        hosts = (nodes.objects.get(("", pod["spec"].get("nodeName", ""))) for pod in unready)
-        failing = next((name_of(node) for node in hosts if node and kubelet_is_alive(node)), "")
+        """Return whether a pod's revision has failed on no other full node. On the rest, a failure stops the update."""
+        full = {name_of(node) for node in nodes.objects.values() if _is_labelled(node) and kubelet_is_alive(node)}
+        failing = ""
+        if full - {self._node}:
+            query = {"labelSelector": f"name={NAME},controller-revision-hash={get_revision(successor)}"}
+            pods = (await client.list(PODS, NAMESPACE, query=query, limit=0)).get("items") or []
+            unready = (pod["spec"].get("nodeName") for pod in pods if not is_ready(pod))
+            failing = next((name for name in unready if name in full), "")
         self._obstacles.replace(failing)
         return not failing
 

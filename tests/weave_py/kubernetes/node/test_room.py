@@ -16,15 +16,17 @@ from weave_py.shared.kube_api.resource import FULL_LABEL, NODES, PODS
 
 
 class Site:
-    """The node n1, which holds three pods, beside a live node n2 and a dead node n3."""
+    """The node n1, which holds three pods, beside the full nodes n2 (live) and n3 (dead), and one with room."""
 
     def __init__(self, server, client):
         self.server, self.client, self.pods = server, client, 3
         own = node("n1")
         own["status"]["allocatable"] = {"pods": "3"}
         self.uid = server.objects.put("nodes", own)["metadata"]["uid"]
-        server.objects.put("nodes", node("n2", ready="True"))
-        server.objects.put("nodes", node("n3", ready="Unknown"))
+        for other in node("n2", ready="True"), node("n3", ready="Unknown"):
+            other["metadata"]["labels"][FULL_LABEL] = "uid"
+            server.objects.put("nodes", other)
+        server.objects.put("nodes", node("roomy", ready="True"))
         self.room = NodeRoom("n1", lambda: self.pods, logging.getLogger())
 
     def add_router(self, target, revision="new", *, is_pending=False, is_ready=False):
@@ -72,9 +74,17 @@ async def test_label_goes_at_once_if_the_pending_successor_fits(site):
 
 @pytest.mark.parametrize(
     ("other", "revision", "is_ready", "gives_way"),
-    [("n2", "new", True, True), ("n2", "new", False, False), ("n2", "old", False, True), ("n3", "new", False, True)],
+    [
+        ("n2", "new", True, True),
+        ("n2", "new", False, False),
+        ("n2", "old", False, True),
+        ("n3", "new", False, True),
+        ("roomy", "new", False, True),
+    ],
 )
-async def test_router_gives_way_unless_the_revision_fails_on_a_live_node(site, other, revision, is_ready, gives_way):
+async def test_router_gives_way_unless_the_revision_fails_on_a_live_full_node(
+    site, other, revision, is_ready, gives_way
+):
     site.add_router(other, revision, is_ready=is_ready)
     site.add_router("n4", is_pending=True)
     assert await site.update(0) and not site.room.gives_way
