@@ -5,6 +5,7 @@ import json
 import os
 import shutil
 import signal
+from base64 import b64decode
 
 import pytest
 
@@ -18,6 +19,7 @@ from tests.e2e.access_mesh import (
     open_mesh,
     read_arrivals,
 )
+from tests.e2e.host_keys import find_authority
 
 pytestmark = pytest.mark.timeout(1800)
 
@@ -151,3 +153,40 @@ def test_authority_from_an_old_backup_brings_back_no_rules():
             mesh.await_rules()
             await_service(mesh)
         assert {json.loads(router.get("/access"))["Text"] for router in mesh.testbed.routers.values()} == {RULES}
+
+
+def test_authority_from_an_old_backup_brings_back_no_group():
+    with open_mesh(3) as mesh:
+        routers = mesh.testbed.routers
+        hub = routers[1]
+        mesh.set_groups(3, "admins")
+        mesh.apply(f"{RULES}\nallow admins -> host2 tcp:22")
+        hub.stop()
+        shutil.copytree(hub.directory, backup := hub.directory.with_name("backup"))
+        mesh.start(1)
+        mesh.set_groups(3, "staff")
+        mesh.await_rules()
+        routers[1].stop()
+        shutil.rmtree(hub.directory)
+        shutil.copytree(backup, hub.directory)
+        with expect_no_arrival(mesh, ("host3", "host2")):
+            run_ip(hub.host.namespace, "link set eth0 down")
+            mesh.start(1)
+            for number in range(6):
+                mesh.set_groups(2, f"group{number}")
+            # Without its file it signs no repair, so each router has to merge the documents itself.
+            authority = find_authority(mesh.testbed)
+            moved = authority.rename(authority.with_name("moved"))
+            run_ip(hub.host.namespace, "link set eth0 up")
+            wait_until("the restored document wins", lambda: "group5" in routers[2].get("/members"), 60)
+            for number in (1, 3, 2):
+                routers[number].stop()
+            mesh.start(2)
+            assert "admins" not in routers[2].get("/members")
+            moved.rename(authority)
+            for number in (1, 3):
+                mesh.start(number)
+            wait_until(
+                "the authority has signed", lambda: b"staff" in b64decode(routers[3].get("/members/document")), 60
+            )
+            mesh.await_rules()

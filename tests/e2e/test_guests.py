@@ -6,12 +6,10 @@ import shlex
 
 import pytest
 
-from lab.releases import LATEST_RELEASE, list_build_variables
 from lab.router import wait_until
 from tests.console_sessions import await_success, open_hosts, run_ok
 from tests.e2e.test_join import expect_refusal, invite
 from tests.e2e.test_members import await_lookup
-from tests.releases import require_release
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -222,18 +220,25 @@ def test_host_that_was_off_during_the_invitation_confines_a_guest_that_withholds
     with open_hosts("hub", "server", "laptop") as shells:
         hub, server, laptop = shells.values()
         run_ok(hub, "weave init")
-        invite(hub, "earlier --group guests")
         run_ok(server, invite(hub, "server"))
         address = run_ok(server, "weave expose").strip()
         run_ok(server, "weave stop")
         run_ok(laptop, invite(hub, "laptop --group guests"))
         run_ok(hub, "weave stop")
-        # A router of 0.4.0 has no document to pass on.
-        variables = shlex.join(list_build_variables(require_release(LATEST_RELEASE)))
-        run_ok(laptop, f"weave stop && {variables} python -m weave_py.cli launch")
+        # Without its state, the router has no document to pass on.
+        run_ok(laptop, "weave stop && rm /var/lib/weave/*data.sqlite* && weave launch")
         run_ok(server, "weave launch && weave connect 192.168.1.13")
         await_path(server, "laptop", "direct")
+        await_success(laptop, "ip -4 address show weave | grep inet")
         assert laptop.run(f"ping -c 2 -W 1 {address}")[0] == 1
         assert json.loads(run_ok(server, "weave report"))["Router"]["Frames"]["guest"]
         run_ok(hub, "weave launch")
         await_success(laptop, f"ping -c 1 -W 1 {address}")
+
+
+def test_guest_without_dns_gets_its_address():
+    with open_hosts("hub", "laptop") as shells:
+        hub, laptop = shells.values()
+        run_ok(hub, "weave init")
+        run_ok(laptop, invite(hub, "laptop --group guests").replace("weave join", "weave join --no-dns"))
+        await_success(laptop, f"ping -c 1 -W 1 {run_ok(hub, 'weave expose').strip()}")

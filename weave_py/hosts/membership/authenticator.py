@@ -9,7 +9,7 @@ Source: docs/protocol/host-keys.md.
 """
 
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Sequence
 
 from mesh.base.errors import RefusalError
 from mesh.base.interfaces import Gossiper
@@ -20,6 +20,7 @@ from mesh.session.messages import Tag, encode_gossip, encode_gossip_unicast
 from mesh.session.signatures import SIGNATURE_BYTES, PrivateKey, verify_signature
 from weave_py.hosts.membership.document_replica import DocumentReplica
 from weave_py.hosts.membership.statements import (
+    Certificate,
     Credentials,
     Revocation,
     encode_revocations,
@@ -34,6 +35,8 @@ CHANNEL, DOCUMENT_CHANNEL, FEATURE = "revocations", "members", "Host"
 # The feature of a router that stores documents. Other routers only relay them.
 _RANKS = "DocumentRanks"
 _LINK_CONTEXT = b"weave host link 1\0"
+# Messages with their channels.
+_Statements = Sequence[tuple[str, bytes]]
 
 
 class KeyAuthenticator(Gossiper):
@@ -43,15 +46,15 @@ class KeyAuthenticator(Gossiper):
         self._router, self._required = router, required
         self._authority, self._certificate = credentials.authority, credentials.certificate
         self._key = PrivateKey(credentials.seed)
-        # The key that has signed each link, or None. It includes links that wait for their admission.
-        self._links: dict[Connection, bytes | None] = {}
+        # The certificate whose key has signed each link, or None. It includes links that wait for their admission.
+        self._links: dict[Connection, Certificate | None] = {}
         # By the revoked key.
         self.revocations: dict[bytes, Revocation] = {}
         # Called for each new revocation, after its key's links were closed.
         self.on_revoked: Callable[[Revocation], None] = lambda revocation: None
         # Called for each new link, before its data paths exist.
         self.on_authenticated: Callable[[], None] = lambda: None
-        self.documents = DocumentReplica(self._authority, self)
+        self.documents = DocumentReplica(self._authority, self, self.revocations)
         router.sign_session, router.authenticate_peer = self._sign_session, self._authenticate_peer
 
     @property
@@ -60,14 +63,13 @@ class KeyAuthenticator(Gossiper):
         return self._key.public in self.revocations
 
     def list_keyless_peers(self) -> list[PeerName]:
-        return sorted(link.name for link, key in self._links.items() if key is None and link.active)
+        return sorted(link.name for link, certificate in self._links.items() if certificate is None and link.active)
 
-    def list_unlisted_peers(self) -> list[PeerName]:
-        """Return the neighbours whose certified keys the document lacks."""
-        listed = self.documents.newest.members
-        return [
-            link.name for link, key in self._links.items() if key and not (link.closed or (key, link.name) in listed)
-        ]
+    def list_unlisted_guests(self) -> list[PeerName]:
+        """Return the neighbours that were invited as guests, but whose groups the document lacks."""
+        listed = self.documents.merged.members
+        guests = (each for link, each in self._links.items() if each and each.is_guest and not link.closed)
+        return [each.name for each in guests if not ((entry := listed.get((each.key, each.name))) and entry.regrouped)]
 
     # --- links ---
 
@@ -78,23 +80,22 @@ class KeyAuthenticator(Gossiper):
     def _authenticate_peer(self, connection: Connection) -> None:
         """Raises RefusalError."""
         try:
-            key = self._verify_proof(connection)
+            certificate = self._verify_proof(connection)
         except RefusalError:
             # Optional keys also admit those of another authority, so that one can be replaced host by host.
             if self._required:
                 raise
-            key = None
-        state = {
-            CHANNEL: encode_revocations(self.revocations.values()),
-            DOCUMENT_CHANNEL: self.documents.newest.encoded,
-        }
-        if refusal := self._review_link(connection, key, state):
+            certificate = None
+        state = [(CHANNEL, encode_revocations(self.revocations.values()))]
+        state += ((DOCUMENT_CHANNEL, document.encoded) for document in self.documents.list_kept())
+        if refusal := self._review_link(connection, certificate, state):
             raise refusal
-        self._links = {link: other for link, other in self._links.items() if not link.closed} | {connection: key}
+        self._links = {link: other for link, other in self._links.items() if not link.closed}
+        self._links[connection] = certificate
         self.on_authenticated()
 
-    def _verify_proof(self, connection: Connection) -> bytes:
-        """Return the certified key that has signed this session. Raises RefusalError."""
+    def _verify_proof(self, connection: Connection) -> Certificate:
+        """Return the certificate whose key has signed this session. Raises RefusalError."""
         assert connection.features is not None
         if connection.session_key is None or FEATURE not in connection.features.raw:
             raise RefusalError(KeyRefusal.MISSING)
@@ -108,18 +109,20 @@ class KeyAuthenticator(Gossiper):
         is_signed = verify_signature(certificate.key, _LINK_CONTEXT, session, proof[:SIGNATURE_BYTES])
         if not is_signed or certificate.name != connection.name:
             raise RefusalError(KeyRefusal.UNPROVED)
-        return certificate.key
+        return certificate
 
-    def _review_links(self, unsent: Mapping[str, bytes]) -> None:
-        for link, key in list(self._links.items()):
-            if refusal := self._review_link(link, key, unsent):
+    def _review_links(self, unsent: _Statements) -> None:
+        for link, certificate in list(self._links.items()):
+            if refusal := self._review_link(link, certificate, unsent):
                 link.close(refusal)
 
-    def _review_link(self, link: Connection, key: bytes | None, unsent: Mapping[str, bytes]) -> RefusalError | None:
-        """Send statements, by channel, and return why the link must end, if so. A revoked peer gets only its own."""
-        if key in self.revocations:
-            unsent = {CHANNEL: self.revocations[key].encoded}
-        for channel, statements in unsent.items():
+    def _review_link(
+        self, link: Connection, certificate: Certificate | None, unsent: _Statements
+    ) -> RefusalError | None:
+        """Send statements, and return why the link must end, if so. A revoked peer gets only its own."""
+        if (key := certificate.key if certificate else None) in self.revocations:
+            unsent = [(CHANNEL, self.revocations[key].encoded)]
+        for channel, statements in unsent:
             if statements:
                 link.send(Tag.GOSSIP, encode_gossip(channel, self._router.ourself, statements))
         if self.is_revoked:
@@ -161,7 +164,7 @@ class KeyAuthenticator(Gossiper):
             if self.revocations.setdefault(revocation.key, revocation) is revocation:
                 added.append(revocation)
         if added:
-            self._review_links({CHANNEL: encode_revocations(added)})
+            self._review_links([(CHANNEL, encode_revocations(added))])
         for revocation in added:
             self.on_revoked(revocation)
         return is_valid

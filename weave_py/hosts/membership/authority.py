@@ -85,6 +85,11 @@ class Authority:
         self.certificates = [*(each for each in self.certificates if each != certificate), certificate]
         return Credentials(self.public, seed, certificate)
 
+    def mark_guest(self, credentials: Credentials) -> Credentials:
+        """Return credentials with a guest's certificate. The file keeps the ordinary one, which 0.4.0 can read."""
+        key, name, label, *_ = credentials.certificate
+        return Credentials(self.public, credentials.seed, sign_certificate(self._key, key, name, label, is_guest=True))
+
     def revoke_label(self, label: str) -> bool:
         """Revoke the valid keys of a label, and return whether it had any."""
         by_key = {each.key: each for each in self.list_valid() if each.label == label}

@@ -103,6 +103,8 @@ def merge_members(members: Members, others: Iterable[Member]) -> None:
             member = member._replace(name=other.name, renamed=other.renamed)
         if (other.regrouped, other.groups) > (member.regrouped, member.groups):
             member = member._replace(groups=other.groups, regrouped=other.regrouped)
+            if other.is_guest:
+                member = member._replace(addresses=other.addresses)
         if other.joined and not member.joined:
             member = member._replace(joined=True, addresses=other.addresses)
         members[other.id] = member

@@ -1,7 +1,7 @@
 """Confines the guests of the document: in the data paths, the routes, the bindings and DNS.
 
-A neighbour whose key the document lacks may be a guest that withholds a newer one. So it counts as a guest without
-addresses, if the mesh has guests or rules at all. An honest member sends its document before its first frame.
+A guest may withhold the document that lists it from a host that was off. Its certificate shows that it was invited as
+one, so it counts as a guest without addresses until a document gives it groups.
 Source: docs/protocol/host-keys.md, "Guests".
 """
 
@@ -18,8 +18,6 @@ from weave_py.shared.runtime.finding import Severity, abbreviate_names
 from weave_py.shared.runtime.problems import Problem, ProblemType
 from weave_py.shared.runtime.reconciler import Reconciler
 
-# The document's section with the access rules.
-_RULES_SECTION = "access"
 # The authority confirms a guest's address within this time.
 _CONFIRMATION_S = 10.0
 _GUEST_ADDRESSES = ProblemType(
@@ -27,7 +25,8 @@ _GUEST_ADDRESSES = ProblemType(
     "containers",
     Severity.WARNING,
     "this host is a guest, so the mesh drops the packets of {addresses}",
-    "a guest has no containers, and only the address that 'weave members' shows, which the inviting host must confirm",
+    "a guest has no containers, and only the address that 'weave members' shows; if that is none, start the "
+    "router of the host that invited, and revoke there any host that has left",
 )
 
 
@@ -70,8 +69,7 @@ class Confinement(Component):
 
     def _confine_links(self) -> None:
         guests: dict[PeerName, Collection[bytes]] = dict(self._listed)
-        if guests or _RULES_SECTION in self._members.sections:
-            guests |= dict.fromkeys(self._authenticator.list_unlisted_peers(), ())
+        guests |= dict.fromkeys(self._authenticator.list_unlisted_guests(), ())
         is_guest = guests.pop(self._core.router.ourself, None) is not None
         if (guests, is_guest) != self._applied:
             self._applied = guests, is_guest

@@ -141,20 +141,16 @@ def _find_own_address(settings: Flags) -> str:
     return min(addresses, key=lambda each: (":" in each, not is_public(each), each not in of_uplinks))
 
 
-def _check_groups(name: str, groups: Sequence[str], authority: Authority | None) -> set[str]:
-    """Return the names of all groups. Raises MembershipError if the invitation does not fit them."""
+def _read_groups(name: str, groups: Sequence[str], authority: Authority | None) -> dict[str, list[str]]:
+    """Return the groups of each host. Raises MembershipError if the invitation does not fit them."""
     if authority is None:
         if groups:
             raise MembershipError("--group needs host keys, which this mesh lacks: 'weave init' creates them")
-        return set()
-    in_use = {
-        GUESTS,
-        *groups,
-        *(group for row in json.loads(call_router("GET", "/members")) for group in row["Groups"]),
-    }
-    check_namespace([name], in_use)
+        return {}
+    by_host = {row["Name"]: row["Groups"] for row in json.loads(call_router("GET", "/members")) if row["Groups"]}
+    check_namespace([name], {GUESTS, *groups}.union(*by_host.values()))
     check_namespace((each.label for each in authority.list_valid()), groups)
-    return in_use
+    return by_host
 
 
 def _assign_groups(seats: Sequence[str], groups: Sequence[str]) -> None:
@@ -175,7 +171,7 @@ def _create_seats(
     assert host.report is not None
     password, known = check_password(host.find_passwords()[0]), _list_peers(host.report)
     flags = {flag: host.last_flags[flag] for flag in MESH_FLAGS if flag in host.last_flags}
-    group_names = _check_groups(token.name, groups, authority)
+    groups_by_host = _read_groups(token.name, groups, authority)
     # This comes first, so that no key which counts as unissued here can be handed out meanwhile.
     earlier = withdraw_invitation(token.name)
     issued = {each.label for each in authority.list_valid()} - {*earlier.unissued} if authority else set()
@@ -183,9 +179,8 @@ def _create_seats(
     if count > 1:
         # Not even a revoked host's name is used again, since its addresses stay reserved for its replacement.
         taken = {each.label for each in authority.certificates} - {*earlier.unissued} if authority else set()
-        labels = _number_labels(
-            token.name, count, taken | {*group_names, *known.values(), *earlier.used, *earlier.remaining}
-        )
+        taken = taken.union(groups, *groups_by_host.values())
+        labels = _number_labels(token.name, count, taken | {*known.values(), *earlier.used, *earlier.remaining})
         keys = [*authority.issue_several(labels)] if authority else keys
     elif authority:
         if token.name in issued:
@@ -195,8 +190,10 @@ def _create_seats(
     seats = []
     for label, key in zip(labels, keys, strict=True):
         is_new_key = key is not None and label not in issued
+        is_guest = GUESTS in (groups if groups or is_new_key else groups_by_host.get(label, ()))
+        credentials = authority.mark_guest(key) if authority and key and is_guest else key
         peer = key.certificate.name if key and is_new_key and key.certificate.name not in known else 0
-        grant = token.encrypt_grant(Grant(label, password, key, token.peers, flags))
+        grant = token.encrypt_grant(Grant(label, password, credentials, token.peers, flags))
         seats.append(f"{label} {peer} {is_new_key:d} {grant.hex()}")
     return seats
 

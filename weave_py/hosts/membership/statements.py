@@ -18,6 +18,7 @@ from mesh.base.names import NAME_SIZE, PeerName, peer_name_from_bytes, peer_name
 from mesh.session.signatures import KEY_BYTES, SIGNATURE_BYTES, PrivateKey, verify_signature
 
 _CERTIFICATE_CONTEXT, _REVOCATION_CONTEXT = b"weave host certificate 1\0", b"weave host revocation 1\0"
+_GUEST_CONTEXT = b"weave guest certificate 1\0"
 _HOST_BYTES = KEY_BYTES + NAME_SIZE
 _REVOCATION_BYTES = SIGNATURE_BYTES + _HOST_BYTES
 _LABEL = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
@@ -34,6 +35,8 @@ class Certificate(NamedTuple):
     name: PeerName
     label: str
     encoded: bytes  # includes the signature
+    # Whether the host was invited as a guest. 0.4.0, which could not confine it, takes such a signature for invalid.
+    is_guest: bool = False
 
 
 class Revocation(NamedTuple):
@@ -65,9 +68,12 @@ def parse_label(text: str, kind: str = "host") -> str:
     return text.lower()
 
 
-def sign_certificate(authority: PrivateKey, key: bytes, name: PeerName, label: str) -> Certificate:
+def sign_certificate(
+    authority: PrivateKey, key: bytes, name: PeerName, label: str, *, is_guest: bool = False
+) -> Certificate:
     body = key + peer_name_to_bytes(name) + label.encode()
-    return Certificate(key, name, label, authority.sign(_CERTIFICATE_CONTEXT, body) + body)
+    signature = authority.sign(_GUEST_CONTEXT if is_guest else _CERTIFICATE_CONTEXT, body)
+    return Certificate(key, name, label, signature + body, is_guest)
 
 
 def sign_revocation(authority: PrivateKey, certificate: Certificate) -> Revocation:
@@ -78,9 +84,11 @@ def sign_revocation(authority: PrivateKey, certificate: Certificate) -> Revocati
 def verify_certificate(authority: bytes, encoded: bytes) -> Certificate | None:
     """Decode a certificate; None unless this authority has signed it."""
     signature, body = encoded[:SIGNATURE_BYTES], encoded[SIGNATURE_BYTES:]
-    if not verify_signature(authority, _CERTIFICATE_CONTEXT, body, signature):
-        return None
-    return Certificate(*_decode_host(body), body[_HOST_BYTES:].decode("ascii", "replace"), encoded)
+    for context in (_CERTIFICATE_CONTEXT, _GUEST_CONTEXT):
+        if verify_signature(authority, context, body, signature):
+            label = body[_HOST_BYTES:].decode("ascii", "replace")
+            return Certificate(*_decode_host(body), label, encoded, is_guest=context == _GUEST_CONTEXT)
+    return None
 
 
 def verify_revocation(authority: bytes, encoded: bytes) -> Revocation | None:

@@ -11,20 +11,18 @@ US, GUEST, UNLISTED = map(PeerName, (1, 2, 3))
 ADDRESS = bytes((10, 40, 0, 0))
 
 
-def create_confinement(guests, sections=()):
+def create_confinement(guests, unlisted=()):
     core = Mock(**{"router.ourself": US, "bindings.table": BindingTable(US)})
-    members = Mock(observers=[], guests=guests, sections=sections)
+    members = Mock(observers=[], guests=guests)
     members.list_valid.return_value = [Member(bytes(32), peer, "laptop") for peer in guests]
-    Confinement(core, members, Mock(list_unlisted_peers=lambda: [UNLISTED]))
+    Confinement(core, members, Mock(list_unlisted_guests=lambda: unlisted))
     return core, members
 
 
-def test_unlisted_neighbour_is_confined_only_in_a_mesh_with_guests_or_rules():
+def test_data_paths_get_the_listed_and_the_unlisted_guests_and_nothing_without_any():
     core, _ = create_confinement({})
     assert not core.datapaths.mock_calls and not core.dns.mock_calls
-    core, _ = create_confinement({}, {"access": {}})
-    core.datapaths.set_guests.assert_called_once_with({UNLISTED: ()}, is_guest=False)
-    core, _ = create_confinement({GUEST: ("10.40.0.0",)})
+    core, _ = create_confinement({GUEST: ("10.40.0.0",)}, [UNLISTED])
     core.datapaths.set_guests.assert_called_once_with({GUEST: (ADDRESS,), UNLISTED: ()}, is_guest=False)
 
 

@@ -2,13 +2,14 @@
 
 import json
 from base64 import b64encode
+from pathlib import Path
 
 import pytest
 from nacl.signing import VerifyKey
 
 from linux.errors import HostError
 from mesh.base.names import PeerName
-from tests.weave_py.hosts.membership.test_authenticator import AUTHORITY, OTHER_AUTHORITY, Mesh, revocation_of
+from tests.weave_py.hosts.membership.test_authenticator import AUTHORITY, OTHER_AUTHORITY, Mesh, issue, revocation_of
 from weave_py.hosts.membership import document as documents
 from weave_py.hosts.membership.authority import Authority
 from weave_py.hosts.membership.document import Document, Member, sign_document, verify_document
@@ -215,7 +216,7 @@ def test_hosts_and_groups_share_one_namespace():
         pytest.param(("10.40.0.2",), ("10.33.0.1",), {1, 2}, ("10.40.0.2",), id="in another host's range"),
         pytest.param(("10.33.0.1",), (), {1}, (), id="the range was given away"),
         pytest.param((), HUB.addresses, {1, 2}, (), id="of an absent member"),
-        pytest.param((), HUB.addresses, {2}, HUB.addresses, id="of a member that has left"),
+        pytest.param((), HUB.addresses, {2}, (), id="of a member whose ranges the guest has taken"),
     ],
 )
 def test_authority_confirms_only_a_guests_own_address(before, claimed, owners, confirmed):
@@ -241,3 +242,43 @@ def test_full_mesh_takes_few_copies_of_a_document_for_each_host(monkeypatch, is_
     mesh.clock.run(1)
     assert {each.documents.newest.encoded for each in mesh.authenticators.values()} == {encoded}
     assert len(copies) <= 3 * 11
+
+
+def test_later_decisions_of_a_losing_document_apply_and_spread_until_the_newest_has_them():
+    def create(serial, group, regrouped, rules):
+        member = HUB_JSON | {"groups": [group], "regrouped": regrouped}
+        return sign_json({"serial": serial, "members": [member], "rules": rules})
+
+    def read_states():
+        mesh.clock.run(2)
+        return {
+            (each.merged.members[HUB.id].groups, each.merged.sections["rules"], len(each.list_kept()))
+            for each in replicas
+        }
+
+    mesh, replicas, restored = Mesh(), [], create(9, "admins", 100, 1)
+    for number, document in enumerate((restored, restored, create(3, "staff", 200, 2), b""), 1):
+        mesh.start(number, *[number - 1][: number - 1])
+        replicas.append(replica := mesh.authenticators[number].documents)
+        replica.mergers["rules"] = lambda ours, other: max(ours or 0, other or 0)
+        replica.merge(document)
+        mesh.clock.run(2)
+    replicas[1].merge(create(2, "admins", 100, 1))
+    assert read_states() == {(("staff",), 2, 2)}
+    replicas[0].merge(create(10, "staff", 200, 2))
+    assert read_states() == {(("staff",), 2, 1)}
+
+
+def test_neighbour_that_was_invited_as_a_guest_is_one_until_a_document_gives_it_groups():
+    mesh, signer = Mesh(), Authority(Path(), b"a" * 32)
+    mesh.start(1)
+    mesh.start(2, 1, key=(guest := signer.mark_guest(issue(2))))
+    mesh.start(3, 1)
+    assert mesh.list_links(after=1) == {(1, 2), (1, 3)}
+    VerifyKey(signer.public).verify(
+        b"weave guest certificate 1\0" + guest.certificate.encoded[64:], guest.certificate.encoded[:64]
+    )
+    authenticator, entry = mesh.authenticators[1], Member(guest.certificate.key, PeerName(2), "n2")
+    for members, unlisted in ({}, [2]), ({entry.id: entry}, [2]), ({entry.id: entry._replace(regrouped=1)}, []):
+        authenticator.documents.publish(signer.sign_document(authenticator.documents.newest, members))
+        assert authenticator.list_unlisted_guests() == unlisted

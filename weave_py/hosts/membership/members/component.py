@@ -6,14 +6,13 @@ import json
 import time
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Collection, Mapping
-from functools import reduce
 from ipaddress import ip_address
 from pathlib import Path
 
 from dns.interfaces import HOST_CONTAINER
 from linux.errors import HostError, as_host_error
 from mesh.base.interfaces import GossipError
-from mesh.base.names import PeerName, format_peer_name, parse_peer_name
+from mesh.base.names import PeerName, format_peer_name, parse_peer_name, peer_name_to_bytes
 from mesh.gossip.channels import GossipChannel
 from mesh.topology.states import PeerState
 from weave_py.hosts.invitations.component import Invitations
@@ -61,11 +60,13 @@ class MemberList(Component):
         self._core, self._credentials, self._authenticator = core, credentials, authenticator
         self._replica = authenticator.documents
         self.fingerprint = format_fingerprint(credentials.authority)
+        # The stored documents that had lost against the newest.
+        self._stored_losers: list[bytes] = []
         self._stored = StoredText(
             core,
             f"document-{self.fingerprint}",
-            lambda text: self._replica.merge(b64decode(text)),
-            self._format_document,
+            self._restore_documents,
+            self._format_documents,
             self._compute_digest,
         )
         self._last_seen: dict[PeerName, int] = {}
@@ -77,9 +78,7 @@ class MemberList(Component):
         self._authority_version: object = None
         # The entries of the documents that have lost against the newest since the last signing.
         self._superseded: Members = {}
-        # For each section of a feature, how two versions of it merge; and what the losing documents had in them.
-        self.mergers: dict[str, Callable[[object, object], object]] = {}
-        self._superseded_sections: list[Mapping[str, object]] = []
+        self.mergers = self._replica.mergers
         # These are called after a change of the document, and after a revocation.
         self.observers: list[Callable[[], None]] = [self._reserve_names]
         self._signer = Reconciler("members", self._update_document, core.log, interval=self._choose_interval)
@@ -91,6 +90,11 @@ class MemberList(Component):
 
     def open_channels(self, open_channel: OpenChannel) -> None:
         self._channel = open_channel(DOCUMENT_CHANNEL, self._replica)
+
+    async def load(self) -> None:
+        # Only now have the features added their mergers.
+        while self._stored_losers:
+            self._replica.merge(self._stored_losers.pop())
 
     async def start(self) -> None:
         self._channel.incarnations.subscribe(DOCUMENT_CHANNEL, self)
@@ -108,7 +112,6 @@ class MemberList(Component):
 
     def _on_merged(self, superseded: Document) -> None:
         merge_members(self._superseded, superseded.members.values())
-        self._superseded_sections.append(superseded.sections)
         self._signer.wake()
         self._stored.wake()
         previous = self._get_own_name()
@@ -126,15 +129,11 @@ class MemberList(Component):
 
     @property
     def sections(self) -> Mapping[str, object]:
-        return self._replica.newest.sections
-
-    def _merge_sections(self, sections: Mapping[str, object], others: Mapping[str, object]) -> dict[str, object]:
-        merged = {key: merge(sections.get(key), others[key]) for key, merge in self.mergers.items() if key in others}
-        return {**sections, **merged}
+        return self._replica.merged.sections
 
     def list_valid(self) -> list[Member]:
         """Return the entries of the keys that are not revoked."""
-        members = self._replica.newest.members.values()
+        members = self._replica.merged.members.values()
         return [member for member in members if member.key not in self._authenticator.revocations]
 
     def map_valid_names(self) -> dict[str, PeerName]:
@@ -155,8 +154,12 @@ class MemberList(Component):
         """Sign and spread a document with a changed section. Raises HttpError."""
         await self._edit_document(edit_sections=lambda sections: {**sections, key: edit(sections.get(key))})
 
-    def _format_document(self) -> str:
-        return b64encode(self._replica.newest.encoded).decode()
+    def _restore_documents(self, text: str) -> None:
+        *self._stored_losers, newest = map(b64decode, text.split(" "))
+        self._replica.merge(newest)
+
+    def _format_documents(self) -> str:
+        return " ".join(b64encode(document.encoded).decode() for document in self._replica.list_kept())
 
     def _compute_digest(self) -> SubjectDigest:
         newest = self._replica.newest
@@ -169,8 +172,9 @@ class MemberList(Component):
         """Reach a peer behind routers of 0.4.0 or Weave Net, which relay a document but do not store it."""
         # Without a route, the peer's next digest causes another attempt.
         with contextlib.suppress(GossipError):
-            if encoded := self._replica.newest.encoded:
-                self._channel.unicast(peer, encoded)
+            for document in self._replica.list_kept():
+                if document.encoded:
+                    self._channel.unicast(peer, document.encoded)
 
     # --- names ---
 
@@ -180,7 +184,7 @@ class MemberList(Component):
     def _apply_nickname(self) -> None:
         """Give the router the name that the authority has certified last."""
         certificate, log = self._credentials.certificate, self._core.log
-        member = self._replica.newest.members.get((certificate.key, certificate.name))
+        member = self._replica.merged.members.get((certificate.key, certificate.name))
         name = member.name if member else certificate.label
         self._core.router.set_nickname(name)
         nickname = self._core.settings.texts.get(Flags.nickname, "").partition(".")[0].lower()
@@ -201,7 +205,7 @@ class MemberList(Component):
     def _reserve_names(self) -> None:
         """Let DNS answer a member's name only with that host."""
         if self._core.dns is not None:
-            members = self._replica.newest.members.values()
+            members = self._replica.merged.members.values()
             self._core.dns.reserve_names(map_reserved_names(members, self._authenticator.revocations))
 
     # --- presence ---
@@ -240,6 +244,10 @@ class MemberList(Component):
         connected = {
             peer: dns.list_host_addresses(router.nickname(peer), peer) if dns else () for peer in self._list_connected()
         }
+        for peer in connected.keys() & self.guests.keys():
+            # Either host may run without DNS. A host's bridge has its peer name as the MAC address.
+            bindings = self._core.bindings.table.full_state(peer).items()
+            connected[peer] += tuple(str(ip_address(each)) for each, mac in bindings if mac == peer_name_to_bytes(peer))
         return Presence(connected, ipam.ring.owners() if ipam and ipam.ready else (), self._last_seen)
 
     def _list_own_forms(self, peer: PeerName, text: str) -> tuple[str, ...]:
@@ -289,10 +297,10 @@ class MemberList(Component):
         async with self._signing:
             self._authority = authority = await asyncio.to_thread(self._read_authority)
             superseded, self._superseded = self._superseded, {}
-            superseded_sections, self._superseded_sections = self._superseded_sections, []
             if authority is None:
                 return
             newest, revoked = self._replica.newest, self._authenticator.revocations
+            merge_members(superseded, self._replica.merged.members.values())
             book = self._core.daemon.get_component(Invitations).book
             presence = self._read_presence()
             members = signer.plan_members(
@@ -304,7 +312,7 @@ class MemberList(Component):
                 unissued=book.unissued,
                 withdrawn=book.list_withdrawn(),
             )
-            sections = reduce(self._merge_sections, superseded_sections, dict(newest.sections))
+            sections = dict(self._replica.merged.sections)
             try:
                 members, sections = edit(members), edit_sections(sections)
             finally:
@@ -323,12 +331,12 @@ class MemberList(Component):
 
     async def _list_members(self, request: Request) -> Response:
         rows = describe_members(
-            self._replica.newest.members.values(), self._authenticator.revocations, self._read_presence()
+            self._replica.merged.members.values(), self._authenticator.revocations, self._read_presence()
         )
         return Response(json.dumps(rows), kind=JSON)
 
     async def _get_document(self, request: Request) -> Response:
-        return Response(self._format_document())
+        return Response(b64encode(self._replica.newest.encoded).decode())
 
     async def _refresh_members(self, request: Request) -> Response:
         """Take a command's changes into the document, and ask the peers that have not confirmed it."""

@@ -49,12 +49,12 @@ def confirm_guest_addresses(
     """Return the entries with one address of the ring for each guest, which must be its own and no other member's.
 
     `list_forms` returns an address in each of the mesh's families, or nothing unless it is that host's own. A guest
-    keeps its address while its name has that one, or no valid other.
+    keeps its address while it still has that one, or no valid other.
     """
     valid, confirmed = [each for each in members.values() if each.key not in revoked], dict(members)
-    # A host that has left holds nothing, and an ordinary member outranks a guest.
-    remaining = sorted((each for each in valid if each.peer in presence.owners), key=lambda each: not each.is_guest)
-    holders = {address: each.peer for each in remaining for address in each.addresses}
+    # A member holds its addresses until it is revoked, since a guest can write the ring as if it had left.
+    by_rank = sorted(valid, key=lambda each: not each.is_guest)
+    holders = {address: each.peer for each in by_rank for address in each.addresses}
     for guest in (each for each in valid if each.is_guest):
         claimed = sorted(presence.connected.get(guest.peer, ()), key=lambda address: address not in guest.addresses)
         candidates = (list_forms(guest.peer, address) for address in (*claimed, *guest.addresses))
