@@ -30,7 +30,6 @@ from tests.rings import (
 pytestmark = pytest.mark.timeout(300)
 
 
-@pytest.mark.gate
 def test_w01_hosts_launched_in_turn_share_one_ring() -> None:
     """Hosts are launched one by one with the earlier ones as peers. `weave prime` returns, and there is one ring.
 
@@ -150,7 +149,6 @@ def test_w11_router_joins_only_with_the_right_password() -> None:
         workflows.w11_wrong_password(testbed, wrong=3)
 
 
-@pytest.mark.gate
 def test_w12_mesh_recovers_from_a_partition() -> None:
     """Heartbeats detect the partition, and names are withdrawn. Names, ring and traffic return when it heals."""
     with cluster(ipam=RANGE, dns=True) as testbed:

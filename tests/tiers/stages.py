@@ -91,6 +91,14 @@ def _run_check(command: str) -> str:
     return f"FAILED {command}\n{done.stdout}{done.stderr}" if done.returncode else ""
 
 
+def _run_quick_beside_downloads() -> bool:
+    """The stage `images` repeats these preparations, and reports their failure."""
+    with ThreadPoolExecutor(2) as pool:
+        pool.submit(_prepare_system)
+        pool.submit(_prepare_cluster, "--without-previous")
+        return run_quick_stage("--strict-skips")
+
+
 def _prepare_gate() -> bool:
     with ThreadPoolExecutor(3) as pool:
         guest, system = pool.submit(_run, "script/test-guest", "--prepare"), pool.submit(_prepare_system)
@@ -107,7 +115,7 @@ def _run_chaos_and_guest() -> bool:
 
 
 GATE: dict[str, Stage] = {
-    "quick": lambda: run_quick_stage("--strict-skips"),
+    "quick": _run_quick_beside_downloads,
     "images": _prepare_gate,
     "hosts": lambda: run_tests(_GATE),
     "chaos-and-guest": _run_chaos_and_guest,
