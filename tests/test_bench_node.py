@@ -22,7 +22,7 @@ def test_node_under_all_loads_keeps_its_connections_its_links_and_its_readiness(
         dual_stack=True,
         proxy_mode="nftables",
         is_sparse=is_sparse,
-        phases=("steady", "crashes", "all"),
+        phases=("steady", "crashes", "neighbour", "all"),
         watch_interval=12,
         profiles=False,
     )

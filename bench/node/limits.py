@@ -7,8 +7,9 @@ from bench.tables import Table, Value
 # What each phase adds to the steady load, in the order in which they run.
 PHASES = {
     "steady": "nothing",
-    "restarts": "another router restarts every 10 s",
+    "restarts": "a distant router restarts every 10 s",
     "crashes": "the same, and its first pod has every node sweep its conntrack table",
+    "neighbour": "one neighbour restarts, and asks for the whole state",
     "all": "a pod exchanges a message with a pod of every node every 10 s",
 }
 CPU, MEMORY, STALL = "both: CPU time, % of a core", "both: peak memory, MiB", "both: longest stall, ms"
@@ -28,12 +29,14 @@ _LIMITS: Results = {
     "steady": {CPU: 10.0, MEMORY: 450, FLOODED: 1, DIRECT_TIME: 1, LOST_PACKETS: 0},
     "restarts": _RESTART_LIMITS,
     "crashes": _RESTART_LIMITS,
+    "neighbour": {STALL: 200},
     "all": {CPU: 16.0, MEMORY: 600},
 }
 _STRICTER_LIMITS: Results = {"steady": {CPU: 6.8, MEMORY: 300}}
 _NOTE = (
-    "Two limits need several routers, so tests check them: a flow through NAT is direct within 5 s, and a new pod is "
-    "known to every node within 5 s during restarts."
+    "The password encrypts no frames, so the cost of ESP is missing. Two limits need several routers, so tests "
+    "check them: a flow through NAT is direct within 5 s, and a new pod is known to every node within 5 s "
+    "during restarts."
 )
 
 

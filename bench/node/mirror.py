@@ -8,7 +8,7 @@ import asyncio
 import logging
 import socket
 from ipaddress import IPv4Address
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from bench.node.layout import HOSTS, PASSWORD, REAL_NODE, UNDERLAY, locate_node, name_node
 from bench.node.remote_kernels import ROUTER_VXLAN
@@ -19,10 +19,11 @@ from mesh.base.context import Context
 from mesh.base.extensions import UNLISTED_FEATURE
 from mesh.base.names import parse_peer_name
 from mesh.base.timing import TIMING
-from mesh.gossip.replication import VersionDigest
+from mesh.gossip.replication import Codec, RepairRequest, Updates, VersionDigest
 from mesh.handshakes import HandshakeFactory
 from mesh.overlay.bindings_wire import BindingCodec
 from mesh.overlay.frames import is_special
+from mesh.overlay.owners import OwnerCodec
 from mesh.peering.address_book import LostConnection
 from mesh.session import messages
 from mesh.session.handshake import HandshakeResult
@@ -128,6 +129,8 @@ class Mirror(asyncio.Protocol):
             self.send_message(tag, payload[:1] + f"{_ROUTER_ADDRESS}:{DEFAULT_PORT}".encode())
         elif tag == Tag.GOSSIP_UNICAST:
             channel, origin, destination, data = messages.decode_gossip_unicast(payload)
+            if channel in _REPLICATED and isinstance(self._choose_codec(channel).decode(origin, data), Updates):
+                return
             if channel == "vacancies":
                 if data.startswith(_REPLY):
                     return
@@ -147,10 +150,20 @@ class Mirror(asyncio.Protocol):
             # The ring of each new connection would only make the benchmark's start long.
             return self._reflect_ring(data) if self._peer.version else None
         if channel in _REPLICATED:
-            codec = MonitorCodec(self._peer.name) if channel == "view" else BindingCodec()
+            codec = self._choose_codec(channel)
             digest = codec.decode(self._peer.name, data)
             return codec.encode(digest._replace(sender=self._peer.name)) if isinstance(digest, VersionDigest) else None
         return None if channel == "topology" else data
+
+    def _choose_codec(self, channel: str) -> Codec[Any]:
+        if channel == "view":
+            return MonitorCodec(self._peer.name)
+        return OwnerCodec() if channel == "owners" else BindingCodec()
+
+    def request_states(self) -> None:
+        """Ask for the replicated state of all peers, as a neighbour does that has restarted."""
+        for channel in _REPLICATED:
+            self._peer.unicast(channel, self._choose_codec(channel).encode(RepairRequest([])))
 
     def _reflect_ring(self, message: bytes) -> bytes:
         state, versions = decode_state(message), self._mesh.ring_versions

@@ -104,18 +104,21 @@ class SimulatedMesh:
             for one, other in zip(cycle, cycle[1:] + cycle[:1], strict=True):
                 self.graph[one].add(other)
                 self.graph[other].add(one)
-        # Each node's parent, in memory that child processes share. Of equal paths, the lowest neighbour's counts.
+        # Each node's parent, in memory that child processes share.
         self.parents = RawArray("H", nodes + 1)
-        self.nearest_first = sorted(self.graph[REAL_NODE] if is_sparse else self.names.keys() - {REAL_NODE})
-        for number in self.nearest_first:
-            self.parents[number] = self.parents[number] or number
-        for number in self.nearest_first:
-            for other in sorted(self.graph[number]):
-                if other != REAL_NODE and not self.parents[other]:
-                    self.parents[other] = self.parents[number]
-                    self.nearest_first.append(other)
+        self.nearest_first = self._choose_parents()
         self._record = b""
         self._awaiting_record: set[int] = set()
+
+    def _choose_parents(self, absent: int = REAL_NODE) -> list[int]:
+        """Set the parents, and return the nodes by their distance. Of equal paths, the lowest neighbour's counts."""
+        parents = {one: one for one in sorted(self.graph[REAL_NODE] or self.names) if one not in (REAL_NODE, absent)}
+        for number in (queue := list(parents)):
+            self.parents[number] = parents[number]
+            further = sorted(self.graph[number].difference(parents, (REAL_NODE, absent)))
+            parents |= dict.fromkeys(further, parents[number])
+            queue += further
+        return queue
 
     async def start(self, router_short_id: int) -> None:
         """Start all peers, connect the router's neighbours, and send it the topology."""
@@ -135,17 +138,19 @@ class SimulatedMesh:
         return [peer for number, peer in self.peers.items() if self.parents[number] == number]
 
     async def restart_peer(self, old: SimulatedPeer, downtime: float) -> SimulatedPeer:
-        """Replace a peer by its next incarnation. It must be nobody's parent."""
+        """Replace a peer by its next incarnation."""
         neighbours = [self.peers[number] for number in old.list_neighbours() if number != REAL_NODE]
         del self.peers[old.number]
         if old.link:
             old.link.close()
+        self._choose_parents(absent=old.number)
         self._announce_change(neighbours, old.number)
         await asyncio.sleep(downtime)
         new = SimulatedPeer(self, old.number, old.version)
         if self.parents[new.number] == new.number:
             await Mirror(new).dial()
         self.peers[new.number] = new
+        self._choose_parents()
         new.announce_entry()
         self._announce_change(neighbours, new.number)
         return new

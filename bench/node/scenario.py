@@ -40,6 +40,8 @@ _PROBE_S, _SCRAPE_S, _NODE_STATUS_S, _RELEASE_CHECK_S, _DOWNTIME_S = 10.0, 30.0,
 _WARM_UP_S = _RESTART_S = _ROUND_S = 10.0
 # Each pod asks for an address once in this time.
 _ARP_S = 60.0
+# The other nodes of a sparse mesh flood as many of these requests as the limit allows.
+_FLOODED_IF_SPARSE = 0.01
 _NEW_NODES_PER_S = 50
 _TIMED_ADDS, _MAX_ADD_PHASE_S, _TIMED_FLOWS = 11, 15.0, 3
 
@@ -224,8 +226,8 @@ class Scenario:
         self._repeat(_SCRAPE_S, self._server.requests.clear)
         self._askers = itertools.cycle(self._local_pods)
         self._repeat(_ARP_S / load.local_pods, self._resolve_addresses)
-        # In a sparse mesh, the requests between other nodes' pods pass this node by.
-        self._repeat(0 if self._mesh.is_sparse else _ARP_S / len(self._passing_pods), self._flood_request)
+        flooded = len(self._passing_pods) * (_FLOODED_IF_SPARSE if self._mesh.is_sparse else 1)
+        self._repeat(_ARP_S / flooded, self._flood_request)
         self._tasks.create_task(self._change_services())
         for remote in self._remotes.values():
             self._tasks.create_task(remote.run_monitor(load.nodes))
@@ -298,12 +300,14 @@ class Scenario:
             return time.monotonic() - started
         return seconds
 
-    async def _restart_router(self) -> None:
-        remote = self._remotes[self._mesh.nearest_first[-1]]
+    async def _restart_router(self, number: int) -> None:
+        remote = self._remotes[number]
         has_crashed = self._phase == "crashes"
         remote.peer = await self._mesh.restart_peer(remote.peer, _DOWNTIME_S)
         await self._pause(_SANDBOX_S)
         remote.announce_state()
+        if self._phase == "neighbour" and remote.peer.link:
+            remote.peer.link.request_states()
         if has_crashed:
             await self._pause(_TERMINATION_S)
             remote.request_sweep()
@@ -356,7 +360,10 @@ class Scenario:
             earlier = self._list_faults()
             if self._phase == "all":
                 await self._reach_all_nodes()
-            restarts = self._repeat(_RESTART_S * (self._phase in ("restarts", "crashes")), self._restart_router)
+            if self._phase == "neighbour":
+                self._tasks.create_task(self._restart_router(self._mesh.nearest_first[0]))
+            interval = _RESTART_S if self._phase in ("restarts", "crashes") else 0
+            restarts = self._repeat(interval, lambda: self._restart_router(self._mesh.nearest_first[-1]))
             results[self._phase] = values = await self._measure()
             restarts.cancel()
             values |= await self._count_faults(earlier)
@@ -413,8 +420,8 @@ class Scenario:
         return await traffic.time_new_flow(client, server, lambda: self._kernels.is_direct[server.node])
 
     def _list_faults(self) -> dict[str, list[str]]:
-        restarting = [f"[{locate_node(number)}:" for number in self._mesh.nearest_first[-1:]]
-        restarting += map(peer_name, self._mesh.nearest_first[-1:])
+        numbers = self._mesh.nearest_first[:1] if self._phase == "neighbour" else self._mesh.nearest_first[-1:]
+        restarting = [*(f"[{locate_node(number)}:" for number in numbers), *map(peer_name, numbers)]
         failures = [line for line in self._node.list_link_failures() if not any(map(line.__contains__, restarting))]
         return {limits.RESETS: [*self._resets], limits.LOST_LINKS: failures, limits.UNREADY: [*self._node.unready]}
 
