@@ -10,6 +10,8 @@ mesh (`mesh.topology.density`), a router wants all its links. In a sparse one:
     a router wants a link                                       until
     that it has dialled to a peer to which no route leads       either end is crowded, and it wants enough others
     while it has fewer listed links than its degree             the same
+    to one of its few direct peers                              the same
+    between crowded peers with few common neighbours            the link ends, since it joins two sites
     that leads to the larger part of a divided topology         the link ends
 
 A peer is *crowded* if it lists more than twice the degree, as all do when the mesh becomes sparse. Each router then
@@ -68,7 +70,7 @@ class _Link:
     connection: Connection
     ours: ListingFlag
     theirs: ListingFlag
-    # Whether it is wanted for good: it has joined a divided topology, or its peer knows no unlisted links.
+    # Whether it is wanted for good: it joins sites or a divided topology, or its peer knows no unlisted links.
     is_pinned: bool
     # Such a link keeps its frames when it is listed, since the routes follow only seconds later.
     was_unlisted: bool = False
@@ -80,7 +82,7 @@ class LinkListing:
     def __init__(self, router: ListingRouter, gossip: TopologyGossip, channels: Channels, context: Context) -> None:
         self._router, self._topology, self._gossip, self._channels = router, router.topology, gossip, channels
         self._scheduler, self._rng, self._timing, self._limits, _ = context
-        self._discovery = router.connection_maker.discovery
+        self._discovery, self._book = router.connection_maker.discovery, router.connection_maker.book
         self._links: dict[PeerName, _Link] = {}
         # The peers whose frames take the link to them, whatever the routes are.
         self.direct: set[PeerName] = set()
@@ -98,7 +100,8 @@ class LinkListing:
         if not self._router.density.is_sparse or (replaced is not None and not replaced.is_unlisted):
             return True
         # The acceptor must not decide: a restarted router dials many peers before their routes lead to it.
-        is_needed = self._discovery.missing_neighbours() > 0 and self._discovery.has_room(name)
+        is_needed = self._discovery.missing_neighbours() > 0 or connection.address in self._book.lasting
+        is_needed = is_needed and self._discovery.has_room(name)
         return connection.outbound and (is_needed or name not in self._router.routes.unicast_all)
 
     def on_added(self, connection: Connection, *, is_wanted: bool, needs_state: bool) -> None:
@@ -178,7 +181,10 @@ class LinkListing:
         surplus, kept, leaves = [], 0, self._router.routes.leaves
         for link in links:
             connection = link.connection
-            if not link.is_pinned and max(len(neighbours), self._discovery.degree_of(connection.name)) > most:
+            degrees = len(neighbours), self._discovery.degree_of(connection.name)
+            if min(degrees) > most and self._count_common_neighbours(connection.name) < degree:
+                link.is_pinned = True
+            if not link.is_pinned and max(degrees) > most:
                 surplus.append(link)
             elif connection.name not in leaves:
                 kept += connection.established and not connection.withdrawn
@@ -188,11 +194,17 @@ class LinkListing:
         for link in surplus[max(0, (degree + 1) // 2 - kept) :]:
             self._set_flag(link, ListingFlag.WANTED, False)
 
+    def _count_common_neighbours(self, name: PeerName) -> int:
+        entry = self._topology.get(name)
+        return len(self._router.neighbours.keys() & (entry.links if entry else ()))
+
     def close_idle_links(self) -> None:
-        """Give up the unlisted links that have long carried no frames. Call it regularly."""
+        """Give up the unlisted links that we have dialled, and that have long carried no frames. Call it regularly."""
         oldest = self._scheduler.now() - self._timing.unlisted_idle
         for name, link in list(self._links.items()):
-            if link.connection.is_unlisted and link.connection.opened_at <= oldest:
+            connection = link.connection
+            is_ours = connection.outbound and connection.address not in self._book.lasting
+            if connection.is_unlisted and is_ours and connection.opened_at <= oldest:
                 monitored = self._router.failover.find_link(name)
                 if monitored is None or monitored.detector.unicast_at <= oldest:
                     self._set_flag(link, ListingFlag.IDLE, True)

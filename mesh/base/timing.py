@@ -104,6 +104,8 @@ class Timing(NamedTuple):
     demand_wait: float = 0.3
     # How long a report counts. The kernel repeats it every 1,024 ticks of its clock, so within 10.24 s.
     demand_memory: float = 15.0
+    # How long a router that was given most peers waits for a further one to join by itself.
+    new_peer_wait: float = 20.0
     # An unlisted link is given up after this time without frames, and closed once both ends' tables have followed.
     unlisted_idle: float = 600.0
     unlisted_linger: float = 2.0

@@ -78,8 +78,11 @@ class AddressBook:
         # The address on a common LAN that NAT traversal has verified for a peer, with the wait before it is dialled.
         self.verified: dict[PeerName, tuple[str, float]] = {}
         self._verified_before: set[str] = set()
-        # Addresses of the last search that are dialled whatever the degree: redialled, remembered, verified, punched.
+        # Addresses of the last search that are dialled whatever the degree: redialled, remembered, verified, punched,
+        # and `lasting`.
         self.beyond_degree: set[str] = set()
+        # In a sparse mesh: the addresses of the direct peers, if those are few. They are always connected.
+        self.lasting: set[str] = set()
         # The addresses whose failures are not shown: they are only remembered, or would replace a punched link.
         self.unreported: set[str] = set()
         # The addresses of peers with a punched link, which a TCP connection would replace.
@@ -195,6 +198,10 @@ class AddressBook:
         # Until its timeout, a peer that is not redialled keeps a half-open connection and counts it as a neighbour.
         timed_out = now - self._timing.read_timeout
         self.beyond_degree = {address for address, (_, lost_at) in self.redials.items() if lost_at > timed_out}
+        density = self._router.density
+        has_few = density.is_sparse and 2 * len(direct_peers) <= (density.degree or 0)
+        self.lasting = self.direct_addresses if has_few else set()
+        self.beyond_degree |= self.lasting
         if self._config.discovery:
             promising |= self._add_further_addresses()
         return promising

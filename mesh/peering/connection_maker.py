@@ -460,8 +460,8 @@ class ConnectionMaker:
             reachable = name in routes
             full = reachable and name is not None and not self.discovery.has_room(name)
             may_probe = not reachable and probes > 0 and (stable or target.last_error is not None)
-            if may_probe and self._router.density.is_sparse:
-                # All routers may have been given an absent peer, and would storm it when it returns.
+            target.was_relayed |= reachable
+            if may_probe and self._is_left_to_chance(target, now):
                 may_probe = self._rng.random() * len(routes) < self._limits.probes
             if not full and (missing > 0 or may_probe):
                 self._dial_target(target)
@@ -470,6 +470,17 @@ class ConnectionMaker:
             elif reachable and (target.address not in chosen or self.book.is_direct(target.address)):
                 # A relay serves this peer, so no further attempt would replace the outdated error.
                 target.last_error = None
+
+    def _is_left_to_chance(self, target: Target, now: float) -> bool:
+        """Whether all routers of a sparse mesh may have an absent peer as a target, and would storm it when it starts.
+
+        That is so if they were given each other, as in Kubernetes. A new address there is tried once, after the time
+        in which a new node would have dialled by itself.
+        """
+        is_given_all = self._config.discovery and len(self.book.direct_peers) > self._limits.sparse_above // 2
+        is_new = not (target.attempts or target.was_relayed)
+        is_overdue = is_new and now > (target.try_after or 0.0) + self._timing.new_peer_wait
+        return self._router.density.is_sparse and is_given_all and not is_overdue
 
     def _dial_target(self, target: Target) -> None:
         limit, now = self._config.conn_limit, self._scheduler.now()

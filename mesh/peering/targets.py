@@ -48,6 +48,8 @@ class Target:
     name: PeerName | None = None
     # The peer that was last connected, also by dialling us from this host. Only diagnoses use it.
     last_peer: PeerName | None = None
+    # Whether a relay has ever reached its peer.
+    was_relayed: bool = False
     silent_since: float | None = None
     connected_at: float = inf
 

@@ -1,5 +1,6 @@
 """A sparse mesh: which links are listed, and how the others are opened, used and closed."""
 
+import itertools
 from contextlib import ExitStack
 from unittest.mock import Mock
 
@@ -141,6 +142,55 @@ def test_restarted_peer_that_all_were_given_is_dialled_by_few() -> None:
     restarted.connect(nodes)
     network.clock.run(20)
     assert network.agree() and len(restarted.router.connections) <= LIMITS.outbound_handshakes + 2 * DEGREE
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(("is_given_all", "seconds"), [(False, 1), (True, 30)])
+def test_further_direct_peer_is_dialled_in_time(is_given_all: bool, seconds: float) -> None:
+    network = Network(limits=SparseMesh.mesh_limits._replace(probes=1))
+    nodes = [network.add(number) for number in range(1, 41)]
+    for node in nodes:
+        node.connect(nodes if is_given_all else nodes[:1])
+    network.clock.run(60)
+    pairs = [(node, network.add(100 + node.number)) for node in nodes[:8]]
+    for node, outsider in pairs:
+        node.connect([outsider])
+    network.clock.run(seconds)
+    assert all(outsider.number in node.router.connections for node, outsider in pairs)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("discovery", [False, True])
+@pytest.mark.parametrize("seed", [1, 2, 3])
+def test_spare_link_between_two_sites_stays_listed(seed: int, discovery: bool) -> None:
+    network = Network(seed, limits=SparseMesh.mesh_limits._replace(sparse_above=24))
+    sites = [[network.add(first + number, discovery=discovery) for number in range(14)] for first in (1, 101)]
+    gateways = list(zip(*sites, strict=True))[:2]
+    for one, other in itertools.product(*sites):
+        if (one, other) not in gateways:
+            network.tcp_drops.update([(one.number, other.number), (other.number, one.number)])
+    for site in sites:
+        for node in site:
+            node.connect(site)
+    network.clock.run(10)
+    for one, other in gateways:
+        one.connect([other])
+    network.clock.run(60)
+    assert all(node.router.density.is_sparse for node in network.nodes.values())
+    assert all(other.number in one.router.neighbours for one, other in gateways)
+
+
+@pytest.mark.release
+def test_link_to_one_of_few_direct_peers_is_restored_and_stays_open() -> None:
+    mesh = SparseMesh(THRESHOLD + 8)
+    mesh.nodes[1].die()
+    mesh.clock.run(5)
+    mesh.start(1)
+    mesh.settle()
+    connections = dict(mesh.router(1).connections)
+    mesh.close_unlisted_links()
+    assert len(connections) == THRESHOLD + 7 and len(mesh.router(1).neighbours) <= 2 * DEGREE + 1
+    assert all(connection.active for connection in connections.values() if not connection.outbound)
 
 
 @pytest.mark.release

@@ -15,6 +15,10 @@ from mesh.topology.short_ids import ShortIds
 from tests.mesh.hosts import HostNetwork
 
 
+def do_nothing(*arguments: object, **options: object) -> None:
+    """A mock would record millions of calls."""
+
+
 def form_mesh(count: int) -> HostNetwork:
     """Link the routers at random, and hand each the entries of all. Their gossip would take an hour of CPU time."""
     network = HostNetwork(5)
@@ -22,7 +26,7 @@ def form_mesh(count: int) -> HostNetwork:
     with ExitStack() as patches:
         patches.enter_context(mock.patch.object(ShortIds, "choose", side_effect=range(count)))
         for method in ("flush", "_send_early_entries", "_send_summary", "_send_digest"):
-            patches.enter_context(mock.patch.object(TopologyGossip, method, lambda *arguments, **options: None))
+            patches.enter_context(mock.patch.object(TopologyGossip, method, do_nothing))
         hosts = [network.add(number) for number in range(1, count + 1)]
         # Each random ring gives every router two links. A few links occur twice.
         for _ in range(LIMITS.sparse_degree // 2 + 1):
