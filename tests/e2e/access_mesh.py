@@ -22,8 +22,8 @@ from lab.router import RANGE, Router, socket_in, wait_until
 from tests.clusters import Cluster, chain_links, cluster, mesh_links
 from tests.e2e.host_keys import start_with_key
 from tests.namespaces import within
-from weave_py.hosts.access.commands import decode_mesh
 from weave_py.hosts.access.explanation import explain_connection
+from weave_py.hosts.access.mesh import decode_mesh
 
 PORTS = ("tcp:22", "tcp:5432", "udp:514", "ping")
 _FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
@@ -122,7 +122,9 @@ class AccessMesh:
 
     def list_explained(self, attempts: Iterable[Attempt], number: int = 1) -> set[Attempt]:
         """Return the attempts that `explain` calls allowed."""
-        mesh = decode_mesh(json.loads(self.testbed.routers[number].get("/access")))
+        mesh = decode_mesh(
+            *(json.loads(self.testbed.routers[number].get(path)) for path in ("/access", "/access/gateways"))
+        )
         return {
             one
             for one in attempts

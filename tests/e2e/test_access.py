@@ -5,6 +5,7 @@ import json
 import re
 import select
 import socket
+import sys
 import time
 from random import Random
 
@@ -188,7 +189,13 @@ def test_published_ports_lan_addresses_and_routed_networks_are_closed_unless_nam
         ):
             mesh.apply(text)
             await_answered(attempts, expected | outside)
-            explainable = {*published, *routed, unnamed, *(one for one in outside if one.source != printer)}
+            explainable = {
+                *published,
+                lan_address,
+                *routed,
+                unnamed,
+                *(one for one in outside if one.source != printer),
+            }
             assert mesh.list_explained(explainable) == (expected | outside) & explainable
         assert "host3 masquerades" in mesh.weave(1, "access", "explain", "app", "192.168.7.2:631")[1]
 
@@ -272,3 +279,34 @@ def test_apply_refuses_while_a_host_would_not_enforce():
         assert "weave_npc" not in mesh.list_tables(1)
         status, output = mesh.weave(1, "access", "apply", "/dev/null", "--force")
         assert status == 0 and "In force on 1 of 3 hosts" in output and "Not confirmed by host2" in output
+
+
+def test_host_that_was_rolled_back_is_named_and_can_be_cleared():
+    build = require_release(LATEST_RELEASE)
+    with open_mesh(2) as mesh:
+        testbed, attempt = mesh.testbed, mesh.attempt("host1", "host2")
+        mesh.apply("")
+        testbed.routers[2].stop()
+        testbed.start(2, [1], f"--key-file={find_key(testbed, 2)}", password="secret", build=build)
+        testbed.await_links({1: {2}, 2: {1}})
+        testbed.routers[1].post("/access", "mode=off")
+        assert (
+            "keeps earlier ones until 'weave npc clear'" in mesh.weave(1, "access", "explain", "host1", "host2:22")[1]
+        )
+        await_answered([attempt], set())
+        run(
+            *inside(
+                testbed.routers[2].host.namespace,
+                "env",
+                "-C",
+                str(build),
+                f"PYTHONPATH={build}",
+                sys.executable,
+                "-m",
+                "weave_py.cli",
+                "npc",
+                "clear",
+            )
+        )
+        await_answered([attempt], {attempt})
+        assert "weave_npc" not in mesh.list_tables(2)

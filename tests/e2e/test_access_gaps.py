@@ -19,7 +19,7 @@ from tests.e2e.access_mesh import (
     open_mesh,
     read_arrivals,
 )
-from tests.e2e.host_keys import find_authority
+from tests.e2e.host_keys import find_authority, find_key
 
 pytestmark = pytest.mark.timeout(1800)
 
@@ -190,3 +190,34 @@ def test_authority_from_an_old_backup_brings_back_no_group():
                 "the authority has signed", lambda: b"staff" in b64decode(routers[3].get("/members/document")), 60
             )
             mesh.await_rules()
+
+
+def test_rules_and_groups_outlast_their_authority_and_end_with_the_keys():
+    with open_mesh(2) as mesh:
+        testbed = mesh.testbed
+        allowed, denied = attempts = [mesh.attempt("host1", "host2", port) for port in ("tcp:5432", "tcp:22")]
+        mesh.set_groups(1, "admins")
+        mesh.apply("allow admins -> host2 tcp:5432")
+        testbed.routers[1].stop()
+        testbed.routers[2].stop()
+        for path in find_authority(testbed), find_key(testbed, 1), find_key(testbed, 2):
+            path.unlink()
+        mesh.start(1)
+        mesh.start(2)
+        power_off(mesh, 2)
+        mesh.start(2)
+        await_answered(attempts, {allowed})
+        assert mesh.list_explained(attempts, 2) == {allowed}
+        assert "access-inherited" in testbed.routers[2].get("/report", "application/json")
+        assert mesh.weave(1, "access")[1].count("previous authority") == 2
+
+        mesh.apply("allow host1 -> host2 tcp:22")
+        await_answered(attempts, {denied})
+        assert "access-inherited" not in str(testbed.routers[2].report()["Problems"])
+
+        for number in 1, 2:
+            testbed.routers[number].stop()
+            testbed.start(number, [3 - number], "--keys-optional", password="secret")
+        await_answered(attempts, {allowed, denied})
+        wait_until("the log says so", lambda: "access rules are removed" in testbed.routers[2].log, 10)
+        assert "weave_npc" not in mesh.list_tables(2)

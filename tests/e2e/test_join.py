@@ -125,7 +125,7 @@ def test_hub_changes_the_domain_and_recovers_from_lost_files(hosts: Hosts) -> No
     run_ok(hub, "rm /etc/weave/authority")
     expect_refusal(hub, "weave init", "lost authority")
     run_ok(laptop, "sed -i 's/--key-file/--keys-optional &/' /etc/default/weave; weave launch --replace")
-    run_ok(hub, "sed -i /dns-domain/d /etc/default/weave; weave init --keys-optional")
+    assert "apply the rules again" in run_ok(hub, "sed -i /dns-domain/d /etc/default/weave; weave init --keys-optional")
     assert "laptop.weave.local" in run_ok(laptop, invite(hub, "laptop"))
     run_ok(hub, "weave init")
     await_ping(hub, "laptop")

@@ -44,6 +44,7 @@ FEATURES = (
     Feature("hosts.membership.joined", ("component",), runs=lambda settings: bool(settings.key_file)),
     Feature("hosts.routes", ("component", "problems", "cleanup")),
     Feature("hosts.access", ("component",), runs=lambda settings: bool(settings.key_file)),
+    Feature("hosts.access.keyless", ("component",), runs=lambda settings: not settings.key_file),
     Feature("router.monitor", ("component",)),
     Feature("policy", ("problems",)),
     Feature("policy.flows", ("monitor",)),

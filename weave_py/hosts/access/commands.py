@@ -10,13 +10,11 @@ from pathlib import Path
 from typing import Any
 
 from linux.errors import HostError, as_host_error
-from mesh.base.names import PeerName
-from weave_py.hosts.access.addresses import decode_owner
-from weave_py.hosts.access.explanation import Mesh, explain_connection
-from weave_py.hosts.access.rules import MAX_TEXT_BYTES, decode_file, list_unknown_names, parse_rules
+from weave_py.hosts.access.explanation import explain_connection
+from weave_py.hosts.access.mesh import Mesh, decode_mesh
+from weave_py.hosts.access.rules import MAX_TEXT_BYTES, decode_file, parse_rules
 from weave_py.hosts.access.survey import Drop
 from weave_py.hosts.access.verdicts import Judge
-from weave_py.hosts.membership.document import GUESTS
 from weave_py.policy.model.traffic import PortRange, Protocol
 from weave_py.shared.console.client import CliError, NotServedError, build_path, call_router
 from weave_py.shared.console.terminal import print_hint, print_result, print_table
@@ -64,18 +62,7 @@ def _fetch(*segments: str, **query: str) -> Any:
 
 
 def _fetch_mesh() -> Mesh:
-    return decode_mesh(_fetch())
-
-
-def decode_mesh(answer: Mapping[str, Any]) -> Mesh:
-    """Decode the response to `GET /access`."""
-    hosts = {PeerName(int(peer)): names for peer, names in answer["Hosts"].items()}
-    owners = {ip_address(address).packed: decode_owner(owner) for address, owner in answer["Addresses"].items()}
-    return Mesh(answer["Serial"], answer["Mode"], answer["Text"], hosts, owners, answer["Routes"])
-
-
-def _list_names(mesh: Mesh) -> set[str]:
-    return {GUESTS}.union(*mesh.hosts.values())
+    return decode_mesh(_fetch(), _fetch("gateways"))
 
 
 # --- apply ---
@@ -89,8 +76,8 @@ def _apply_file(path: str, mode: str, force: bool) -> int:
     mesh = _fetch_mesh()
     try:
         lines = parse_rules(text)
-        judge = Judge(lines, mesh.hosts, mesh.list_routed())
-        if error := next(list_unknown_names(lines, _list_names(mesh)), "") or next(judge.list_failed_tests(), ""):
+        judge = mesh.create_judge(lines)
+        if error := next(mesh.list_errors(lines), "") or next(judge.list_failed_tests(), ""):
             raise HostError(error)
     except HostError as error:
         raise HostError(f"{path}, {error}; nothing was changed") from None
@@ -98,6 +85,8 @@ def _apply_file(path: str, mode: str, force: bool) -> int:
         raise HostError(f"rules would not hold on {unable}; change that, or give --force")
     if mode == "enforce":
         _warn_of_cut_session(mesh, judge)
+    if absent := mesh.list_absent_containers(lines):
+        print(f"WARNING: no running container is called {abbreviate_names(absent, 10)}.", file=sys.stderr)
     tests = sum(line.expects is not None for line in lines)
     if tests == len(lines):
         print("WARNING: the file allows nothing; 'weave access off' would allow everything.", file=sys.stderr)
@@ -170,7 +159,7 @@ def _show_access(as_json: bool) -> int:
         print(f"{line.number:4}  {line.text}")
     print()
     print_table(("HOST", "GROUPS", "RULES"), map(_format_host, hosts))
-    for error in list_unknown_names(lines, _list_names(mesh)):
+    for error in mesh.list_errors(lines):
         print(f"WARNING: {error}", file=sys.stderr)
     return 0
 

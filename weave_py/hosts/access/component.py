@@ -15,8 +15,16 @@ from mesh.base.names import PeerName
 from mesh.topology.states import PeerState
 from weave_py.hosts.access.address_watch import describe_claim
 from weave_py.hosts.access.addresses import Owner
-from weave_py.hosts.access.section import SECTION, Version, decode_version, merge_sections
-from weave_py.hosts.access.survey import CHANNEL, DROPS, STATUS, Answer, Drop, Status, Survey
+from weave_py.hosts.access.section import (
+    SECTION,
+    STORE_KEY,
+    KnownRules,
+    Version,
+    decode_stored,
+    decode_version,
+    merge_sections,
+)
+from weave_py.hosts.access.survey import ADDRESSES, CHANNEL, DROPS, STATUS, Answer, Drop, Status, Survey
 from weave_py.hosts.membership.members.component import MemberList
 from weave_py.hosts.membership.stored import StoredText
 from weave_py.hosts.routes.routing import MeshRouting
@@ -37,8 +45,17 @@ _UNREADABLE = ProblemType(
     "this release cannot read the new access rules, so the previous ones stay: {error}",
     "upgrade this host",
 )
+_INHERITED = ProblemType(
+    "access-inherited",
+    "policy",
+    Severity.ERROR,
+    "the access rules and their groups are those of the previous authority, so they admit no new member",
+    "on the host that invited, set the groups again, and run 'weave access apply' or 'weave access off'",
+)
 # The seconds that the members get to answer, and to put new rules in force.
 _ANSWER_TIMEOUT_S, _APPLY_TIMEOUT_S = 2.0, 10.0
+# These fit into an answer.
+_MAX_ADDRESSES = 1000
 
 
 @PREPARE_COMPONENTS.register
@@ -53,11 +70,13 @@ class AccessRules(Component):
     def __init__(self, core: Core) -> None:
         self._core = core
         self._members, self._routing = core.daemon.get_component(MemberList), core.daemon.get_component(MeshRouting)
-        self._version = Version()
+        self._rules = KnownRules()
         # A newer document may have older rules, or ones that this release cannot read.
-        self._stored = StoredText(core, f"access-{self._members.fingerprint}", self._restore, self._encode)
-        self._unreadable = Problem(_UNREADABLE, core.log)
-        self._survey = Survey(core.router.ourself, {STATUS: self._read_status, DROPS: self._list_drops})
+        self._stored = StoredText(core, STORE_KEY, self._restore, self._encode)
+        self._unreadable, self._inheritance = Problem(_UNREADABLE, core.log), Problem(_INHERITED, core.log)
+        self._survey = Survey(
+            core.router.ourself, {STATUS: self._read_status, DROPS: self._list_drops, ADDRESSES: _list_own_addresses}
+        )
         self._survey.may_ask = self._may_ask
         self._enforcement: Enforcement | None = None
         self._owners_text = ""
@@ -65,11 +84,20 @@ class AccessRules(Component):
         self._has_had_rules = asyncio.Event()
         self._members.mergers[SECTION] = merge_sections
 
+    @property
+    def _version(self) -> Version:
+        return self._rules.version
+
+    @property
+    def _is_inherited(self) -> bool:
+        return self._version.is_on and self._rules.authority != self._members.fingerprint
+
     def _restore(self, text: str) -> None:
-        self._version = decode_version(json.loads(text or "{}"))
+        if (rules := decode_stored(text)).version.is_on or rules.authority == self._members.fingerprint:
+            self._rules = rules
 
     def _encode(self) -> str:
-        return json.dumps(self._version._asdict()) if self._version.time else ""
+        return json.dumps(self._rules) if self._version.time else ""
 
     def _restore_owners(self, text: str) -> None:
         self._owners_text = text
@@ -108,12 +136,18 @@ class AccessRules(Component):
             await self._enforcement.stop()
 
     def _follow_document(self) -> None:
-        if (version := decode_version(self._members.sections.get(SECTION))) > self._version:
+        members, version = self._members, decode_version(self._members.sections.get(SECTION))
+        if version > (Version() if self._is_inherited else self._version):
             self._unreadable.set_error(error := _find_error(version))
             if not error:
-                self._version = version
+                self._rules = KnownRules(members.fingerprint, version)
             elif not self._version.is_on:
-                self._version = Version(self._version.time + 1, "enforce")
+                self._rules = KnownRules(members.fingerprint, Version(self._version.time + 1, "enforce"))
+        if self._is_inherited:
+            self._inheritance.set()
+        elif self._version.time:
+            self._inheritance.clear()
+            self._rules = self._rules._replace(hosts=members.map_groups())
             self._stored.wake()
         # On a Kubernetes node, the table belongs to the cluster's weave-npc.
         if self._enforcement is None and self._version.time and not self._core.is_node:
@@ -125,7 +159,7 @@ class AccessRules(Component):
             self._enforcement.addresses.restore(self._owners_text)
             self._has_had_rules.set()
         if self._enforcement is not None:
-            self._enforcement.request(self._version)
+            self._enforcement.request(self._rules)
 
     def _list_routed(self) -> list[str]:
         return sorted({target for _, target in self._routing.approvals or () if "/" in target})
@@ -145,6 +179,8 @@ class AccessRules(Component):
         if self._enforcement is None:
             return Status(self._members.serial, self._version.time, "", obstacle)
         fault = self._unreadable.error or self._enforcement.fault
+        if self._is_inherited:
+            fault = fault or "it has the rules of the previous authority, until the next 'weave access apply'"
         if self._core.dns is None and re.search(r"(?im)^[^#\n]*container:\w", self._version.text):
             fault = fault or "it has --no-dns, so it knows no container's name"
         return Status(*self._enforcement.in_force, fault, obstacle)
@@ -154,6 +190,7 @@ class AccessRules(Component):
     def add_routes(self, routes: HttpRoutes) -> None:
         routes.add("GET", "/access", self._describe_mesh)
         routes.add("GET", "/access/hosts", self._survey_hosts)
+        routes.add("GET", "/access/gateways", self._survey_gateways)
         routes.add("GET", "/access/drops", self._survey_drops, root_only=True)
         routes.add("POST", "/access", self._replace_rules, root_only=True)
 
@@ -164,6 +201,10 @@ class AccessRules(Component):
             "Mode": self._version.mode,
             "Text": self._version.text,
             "Hosts": self._members.map_groups(),
+            "Inherited": self._rules.hosts if self._is_inherited else None,
+            "HadRules": bool(self._version.time),
+            "Domain": self._core.dns.domain.lower().rstrip(".") if self._core.dns else "",
+            "Networks": [target for target in self._routing.list_mesh_targets() if "/" in target],
             "Routes": self._routing.approvals,
             "Addresses": {str(ip_address(address)): owner for address, owner in owners.items()},
         }
@@ -181,7 +222,10 @@ class AccessRules(Component):
 
         def describe_host(status: Answer | None) -> tuple[str, str]:
             if not isinstance(status, Status):
-                return "unable", "it does not answer, as 0.4.0 and older releases"
+                return (
+                    "unable",
+                    "it does not answer; 0.4.0 gets no rules, and keeps earlier ones until 'weave npc clear'",
+                )
             is_current = status.serial >= serial and status.time == version.time
             if status.obstacle and (is_current or not waits):
                 return "unable", status.obstacle
@@ -202,6 +246,12 @@ class AccessRules(Component):
         answers = await self._survey.ask_peers(DROPS, connected, _ANSWER_TIMEOUT_S, lambda drops: True)
         return Response(json.dumps({name: answers.get(peer) for peer, name in names.items()}), kind=JSON)
 
+    async def _survey_gateways(self, request: Request) -> Response:
+        """Respond with the addresses of each gateway that answers. Its own lines apply to them."""
+        gateways = self._list_members(None)[1].intersection(peer for peer, _ in self._routing.approvals or ())
+        answers = await self._survey.ask_peers(ADDRESSES, gateways, _ANSWER_TIMEOUT_S, lambda addresses: True)
+        return Response(json.dumps({peer: each for peer, each in answers.items() if each is not None}), kind=JSON)
+
     def _list_members(self, wanted: Collection[str] | None) -> tuple[dict[PeerName, str], set[PeerName]]:
         """Return the names of the hosts that have joined, and those of them that are connected."""
         router, states = self._core.router, self._core.router.states
@@ -220,6 +270,13 @@ class AccessRules(Component):
 
         await self._members.edit_section(SECTION, replace)
         return Response(status=204)
+
+
+async def _list_own_addresses() -> list[str]:
+    from weave_py.policy.kernel.bridge import list_node_addresses
+
+    addresses = map(ip_address, sorted(await asyncio.to_thread(list_node_addresses)))
+    return [str(each) for each in addresses if not (each.is_link_local or each.is_loopback)][:_MAX_ADDRESSES]
 
 
 def _find_error(version: Version) -> str:

@@ -18,7 +18,7 @@ from linux.nft.wire import NftError
 from mesh.gossip.incarnations import Incarnations
 from weave_py.hosts.access.address_watch import AddressWatch
 from weave_py.hosts.access.addresses import Owner
-from weave_py.hosts.access.section import Version
+from weave_py.hosts.access.section import KnownRules
 from weave_py.hosts.access.survey import Drop
 from weave_py.hosts.access.tracking import begin_tracking, remove_rules
 from weave_py.hosts.membership.members.component import MemberList
@@ -117,22 +117,21 @@ class Enforcement:
         self._npc: NpcProcess | None = None
         self._npc_fault = Problem(_NOT_ENFORCED, core.log, "weave-npc")
         # The serial number of the document, and the rules.
-        self._wanted = 0, Version()
+        self._wanted = 0, KnownRules()
         # That serial number and the rules' time, as the kernel has them.
         self.in_force = 0, 0
-        # The rules that weave-npc has; None if the members may have changed since.
-        self._sent: Version | None = None
+        # The rules that weave-npc has; None if the routes may have changed since.
+        self._sent: KnownRules | None = None
 
     @property
     def fault(self) -> str:
         return self._reconciler.problem.error or self._npc_fault.error
 
-    def request(self, version: Version) -> None:
+    def request(self, rules: KnownRules) -> None:
         """Follow a change of the rules or of the members."""
-        if (wanted := (self._members.serial, version)) != self._wanted:
-            self._core.router.hold_new_links(version.mode == "enforce")
+        if (wanted := (self._members.serial, rules)) != self._wanted:
+            self._core.router.hold_new_links(rules.version.mode == "enforce")
         self.addresses.set_guests(self._members.guests)
-        # A revocation changes the members without a new document.
         self._wanted, self._sent = wanted, None
         self._reconciler.wake()
 
@@ -155,11 +154,12 @@ class Enforcement:
 
     async def _update(self) -> None:
         """Raises HostError, OSError."""
-        serial, version = wanted = self._wanted
+        serial, rules = wanted = self._wanted
+        version = rules.version
         if changes := self.addresses.update():
             self._store_owners(_STORE_DELAY_S + _STORE_DELAY_PER_ADDRESS_S * len(self.addresses.owners))
         if version.is_on:
-            await self._update_npc(version, changes)
+            await self._update_npc(rules, changes)
         elif self.in_force[1] != version.time:
             await self.stop()
             await asyncio.to_thread(remove_rules, self._core.settings.bridge)
@@ -168,15 +168,15 @@ class Enforcement:
         if wanted == self._wanted:
             self._core.router.hold_new_links(False)
 
-    async def _update_npc(self, version: Version, changes: Mapping[bytes, Owner | None]) -> None:
+    async def _update_npc(self, rules: KnownRules, changes: Mapping[bytes, Owner | None]) -> None:
         if is_new := self._npc is None or self._npc.has_ended:
             self._npc = await self._start_npc()
         assert self._npc is not None
         owners = self.addresses.owners if is_new else changes
         request: dict[str, object] = {"addresses": {address.hex(): owner for address, owner in owners.items()}}
-        if is_new or version != self._sent:
-            self._sent = version
-            request |= {"rules": version, "hosts": self._members.map_groups(), "routed": self._list_routed()}
+        if is_new or rules is not self._sent:
+            self._sent = rules
+            request |= {"rules": rules.version, "hosts": rules.hosts, "routed": self._list_routed()}
         try:
             response = await self._npc.ask(request)
         except BaseException:

@@ -6,11 +6,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache
 from ipaddress import ip_address
 from itertools import product
-from typing import NamedTuple, TypedDict
+from typing import TypedDict
 
 from mesh.base.names import PeerName
 from mesh.base.text import quoted
 from weave_py.hosts.access.addresses import Owner
+from weave_py.hosts.access.mesh import Mesh
 from weave_py.hosts.access.rules import (
     ANY,
     CONTAINER,
@@ -21,24 +22,7 @@ from weave_py.hosts.access.rules import (
     parse_tested_port,
 )
 from weave_py.hosts.access.verdicts import Decision, End, Judge
-from weave_py.hosts.routes.targets import EXIT, get_prefix
 from weave_py.policy.model.traffic import PortRange
-
-
-class Mesh(NamedTuple):
-    """What the router knows."""
-
-    serial: int
-    mode: str
-    text: str
-    # The name and the groups of each member.
-    hosts: Mapping[PeerName, Sequence[str]]
-    owners: Mapping[bytes, Owner]
-    # The approved gateways with their targets.
-    routes: Sequence[tuple[PeerName, str]]
-
-    def list_routed(self) -> list[str]:
-        return [target for _, target in self.routes if get_prefix(target)]
 
 
 class Explanation(TypedDict):
@@ -54,24 +38,26 @@ def explain_connection(
     mesh: Mesh, source: str, destination: str, port: str, fetch_state: Callable[[str], Mapping[str, Sequence[str]]]
 ) -> list[Explanation]:
     """Explain each pair of ends. `fetch_state` asks a host whether it has these rules. Raises HostError."""
-    judge, fetch_state = Judge(parse_rules(mesh.text), mesh.hosts, mesh.list_routed()), cache(fetch_state)
+    if mesh.inherited is not None:
+        mesh = mesh._replace(hosts=mesh.inherited)
+    judge, fetch_state = mesh.create_judge(parse_rules(mesh.text)), cache(fetch_state)
     destination, ports = _split_port(destination.lower(), port.lower())
     explanations: list[Explanation] = []
     for client, server in product(_find_ends(mesh, source.lower()), _find_ends(mesh, destination)):
-        receivers = _list_receivers(mesh, server)
+        receivers = [server.host] if isinstance(server, Owner) else mesh.list_gateways(server)
         decision, notes = judge.decide(client, server, ports), list[str]()
         if mesh.mode == "off":
-            decision, receivers = Decision(True, None, "the mesh has no rules"), []
-        elif isinstance(server, bytes) and isinstance(client, Owner) and client.host in receivers:
+            decision, receivers = Decision(True, None, "the mesh has no rules"), receivers if mesh.had_rules else []
+        elif isinstance(server, bytes) and not (isinstance(client, Owner) and client.host in receivers):
+            notes += _describe_route(mesh, judge, client, receivers)
+        elif isinstance(server, bytes) and server not in mesh.map_gateways():
             decision, receivers = Decision(True, None, "the source's own host is the gateway"), []
-        elif isinstance(server, bytes):
-            notes += _describe_route(judge, client, receivers)
         if mesh.mode == "audit" and not decision.is_allowed:
             notes.append("it passes for now, since the rules are only audited")
-        for name in (mesh.hosts[host][0] for host in receivers):
+        for name in (mesh.hosts[host][0] for host in receivers if host in mesh.hosts):
             state, cause = fetch_state(name).get(name, ("invited", ""))
             if state != "current":
-                notes.append(f"{name} decides, and has not confirmed these rules: {cause or f'it is {state}'}")
+                notes.append(f"{name} decides, and has not confirmed this: {cause or f'it is {state}'}")
         explanations.append(
             {
                 "Source": judge.describe_end(client),
@@ -101,6 +87,7 @@ def _find_ends(mesh: Mesh, word: str) -> list[End]:
     with contextlib.suppress(ValueError):
         owner = mesh.owners.get(address := ip_address(word).packed)
         return [_merge_names(mesh, owner) if owner and owner.host in mesh.hosts else address]
+    word = re.sub(rf"\.{re.escape(mesh.domain)}\.?(?=@|$)", "", word)
     if hosts := [host for host, names in mesh.hosts.items() if word in names]:
         return list(map(Owner, hosts))
     party = parse_party(word if word.startswith(CONTAINER) else CONTAINER + word.replace("/", "_"))
@@ -122,20 +109,10 @@ def _merge_names(mesh: Mesh, owner: Owner) -> Owner:
     return Owner(owner.host, owner.mac, tuple(sorted(set(names))))
 
 
-def _list_receivers(mesh: Mesh, server: End) -> list[PeerName]:
-    """Return the host of a destination, or the gateways of the longest route to it, the preferred one first."""
-    if isinstance(server, Owner):
-        return [server.host]
-    address = ip_address(server)
-    networks = [prefix for _, target in mesh.routes if (prefix := get_prefix(target)) and address in prefix]
-    best = str(max(networks, key=lambda prefix: prefix.prefixlen)) if networks else EXIT
-    return [host for host, target in mesh.routes if target == best]
-
-
-def _describe_route(judge: Judge, client: End, gateways: Sequence[PeerName]) -> Iterator[str]:
+def _describe_route(mesh: Mesh, judge: Judge, client: End, gateways: Sequence[PeerName]) -> Iterator[str]:
     if isinstance(client, Owner) and client.mac:
         yield f"{judge.describe_end(Owner(client.host))} masquerades its containers, so they have its rights there"
-    if gateways:
-        yield "if the address is the gateway's own, the lines for that host apply instead"
-    else:
+    if not gateways:
         yield "the address is not known in the mesh and has no route there; packets outside the mesh are not filtered"
+    elif len(gateways) > 1 or gateways[0] not in mesh.gateway_addresses:
+        yield "if the address is that of the gateway in use, the lines for that host apply instead"

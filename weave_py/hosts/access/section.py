@@ -4,9 +4,13 @@ Each version has a time, and the later one counts even in a document with a lowe
 backup does not bring back old rules. Source: docs/protocol/host-keys.md, "The document".
 """
 
+import json
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-SECTION = "access"
+from mesh.base.names import PeerName
+
+SECTION = STORE_KEY = "access"
 
 
 class Version(NamedTuple):
@@ -21,6 +25,22 @@ class Version(NamedTuple):
     @property
     def is_on(self) -> bool:
         return self.mode != "off"
+
+
+class KnownRules(NamedTuple):
+    """The rules that a router enforces and stores. They outlast their authority, until its successor applies some."""
+
+    # The fingerprint of the authority that has signed them.
+    authority: str = ""
+    version: Version = Version()
+    # The name and the groups of each of its members.
+    hosts: Mapping[PeerName, Sequence[str]] = {}
+
+
+def decode_stored(text: str) -> KnownRules:
+    """Restore the rules from their JSON, or from an empty text."""
+    authority, version, hosts = json.loads(text) if text else KnownRules()
+    return KnownRules(authority, Version(*version), {PeerName(int(peer)): names for peer, names in hosts.items()})
 
 
 def decode_version(section: object) -> Version:

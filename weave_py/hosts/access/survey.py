@@ -1,4 +1,4 @@
-"""Asks the members which rules they enforce, and what those have dropped.
+"""Asks the members which rules they enforce, what those have dropped, and which addresses a gateway has.
 
 A message of the gossip channel `access` is a JSON list: a topic for a query, or a topic and a value for its answer.
 Source: docs/protocol/host-keys.md, "Access rules".
@@ -9,13 +9,14 @@ import contextlib
 import json
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
+from ipaddress import ip_address
 from typing import NamedTuple, NoReturn
 
 from mesh.base.interfaces import Gossip, Gossiper, GossipError
 from mesh.base.names import PeerName
 
 CHANNEL = "access"
-STATUS, DROPS = "status", "drops"
+STATUS, DROPS, ADDRESSES = "status", "drops", "addresses"
 _FIRST_PAUSE_S, _MAX_PAUSE_S = 0.05, 0.8
 _MAX_MESSAGE_BYTES = 64 << 10
 
@@ -40,19 +41,21 @@ class Drop(NamedTuple):
     time: int
 
 
-Answer = Status | list[Drop]
+Answer = Status | list[Drop] | list[str]
 
 
 def decode_message(message: bytes) -> tuple[str, Answer | None] | None:
     """Return the topic, and the answer unless it is a query. None stands for a message that this release lacks."""
     with contextlib.suppress(ValueError, RecursionError):
         match json.loads(message) if len(message) <= _MAX_MESSAGE_BYTES else None:
-            case ["status" | "drops" as topic]:
+            case ["status" | "drops" | "addresses" as topic]:
                 return topic, None
             case ["status", [int(serial), int(time), str(fault), str(obstacle), *_]]:
                 return STATUS, Status(serial, time, fault, obstacle)
             case ["drops", list(rows)]:
                 return DROPS, list(filter(None, map(_decode_drop, rows)))
+            case ["addresses", list(texts)]:
+                return ADDRESSES, [str(ip_address(str(text))) for text in texts]
     return None
 
 

@@ -36,9 +36,19 @@ class Decision(NamedTuple):
 
 
 class Judge:
-    """Decides about connections under the given lines. `hosts` has the name and the groups of each member."""
+    """Decides about connections under the given lines. `hosts` has the name and the groups of each member.
 
-    def __init__(self, lines: Sequence[Line], hosts: Mapping[PeerName, Sequence[str]], routed: Sequence[str]) -> None:
+    `gateways` has those addresses in the `routed` networks that belong to their gateway itself.
+    """
+
+    def __init__(
+        self,
+        lines: Sequence[Line],
+        hosts: Mapping[PeerName, Sequence[str]],
+        routed: Sequence[str],
+        gateways: Mapping[bytes, PeerName],
+    ) -> None:
+        self._gateways = gateways
         self._lines, self._hosts = {line.number: line for line in lines}, dict(hosts)
         # A group without members, as `guests` may be, is tested with a future one.
         absent = {name for line in lines for name in list_names(line.sources + line.destinations)}.difference(
@@ -54,14 +64,17 @@ class Judge:
 
     def decide(self, source: End, destination: End, ports: tuple[PortRange, ...]) -> Decision:
         """Judge the first packet to one port; without any, a ping."""
+        if isinstance(destination, bytes):
+            gateway = self._gateways.get(destination)
+            if isinstance(source, Owner) and source.host != gateway:
+                # Its host masquerades what a container sends to a gateway.
+                source = Owner(source.host)
+            destination = destination if gateway is None else Owner(gateway)
         if _is_own(source, destination):
             return Decision(True, None, "a host or container reaches itself, and a host its own containers")
         model, ends = self._translator.model, None
         target = destination if isinstance(destination, bytes) else _DESTINATION
         origin = _SOURCES[len(target)]
-        if isinstance(destination, bytes) and isinstance(source, Owner):
-            # Its host masquerades what a container sends to a gateway.
-            source = Owner(source.host)
         owners = {origin: source, _DESTINATION: destination}
         self._translator.update_owners({key: end if isinstance(end, Owner) else None for key, end in owners.items()})
         if isinstance(destination, bytes):

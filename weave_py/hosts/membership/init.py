@@ -55,6 +55,7 @@ def set_up_first_host(*arguments: str, keys_optional: bool = False) -> None:
                 "this host is in a mesh without keys: add --keys-optional to introduce them, or run 'weave reset' first"
             )
         label, peers = _choose_label(flags), host.configured.operands
+        earlier = host.report.get("HostKeys") if host.report else None
         rollback = Rollback(host)
         with rollback.undo_on_failure():
             credentials = _certify_host(host, label, Flags(format_flags(flags)), rollback)
@@ -64,6 +65,10 @@ def set_up_first_host(*arguments: str, keys_optional: bool = False) -> None:
             member = Member(label, passwords or (generate_password(),), credentials, flags, peers, founds)
             awaits_link = _expects_link(host, credentials)
             addresses = set_up_member(host, member, rollback, awaits_link=awaits_link, needs_address=founds)
+        if earlier and earlier["Authority"] != format_fingerprint(credentials.authority):
+            print_warning(
+                "a new authority has no groups or access rules: invite with --group, and apply the rules again"
+            )
         if addresses:
             print_outcome(addresses)
         else:

@@ -7,9 +7,9 @@ from ipaddress import ip_address
 import pytest
 
 from weave_py.hosts.access.addresses import Owner
-from weave_py.hosts.access.explanation import Mesh, explain_connection
+from weave_py.hosts.access.explanation import explain_connection
+from weave_py.hosts.access.mesh import Mesh
 from weave_py.hosts.access.rules import AccessError, parse_rules
-from weave_py.hosts.access.verdicts import Judge
 
 HOSTS = {1: ("laptop", "admins"), 2: ("one", "servers"), 3: ("two", "servers"), 4: ("office",), 5: ("visitor", "staff")}
 OWNERS = {
@@ -30,10 +30,21 @@ allow admins -> exit *
 """
 
 
-def explain(question, state="current"):
-    owners = {ip_address(address).packed: owner for address, owner in OWNERS.items()}
+MESH = Mesh(
+    1,
+    "enforce",
+    RULES,
+    HOSTS,
+    {ip_address(address).packed: owner for address, owner in OWNERS.items()},
+    ROUTES,
+    {4: [ip_address("192.168.7.1").packed]},
+    ["10.32.0.0/12", "fd00::/64"],
+    "weave.local",
+)
+
+
+def explain(question, state="current", mesh=MESH):
     source, destination, *port = question.split()
-    mesh = Mesh(1, "enforce", RULES, HOSTS, owners, ROUTES)
     return explain_connection(mesh, source, destination, "".join(port), lambda host: {host: (state, "")})
 
 
@@ -57,6 +68,10 @@ def explain(question, state="current"):
         ("10.32.0.99 one:22", False),
         ("visitor 192.168.7.9:631", 5),
         ("laptop 192.168.7.9:22", False),
+        ("laptop 192.168.7.1:22", 1),
+        ("container:app@laptop 192.168.7.1:22", 1),
+        ("visitor 192.168.7.1:631", False),
+        ("laptop.weave.local db.weave.local:5432", 3),
         ("laptop 198.51.100.9:22", False),
         ("office 192.168.7.9:22", True),
         ("laptop 192.0.2.1:443", 6),
@@ -75,7 +90,7 @@ def test_explain_answers_for_each_container_of_a_name_and_doubts_a_lagging_host(
         "container:app@laptop": False,
         "container:app@two": True,
     }
-    assert answers[0]["Notes"] == ["one decides, and has not confirmed these rules: it is lagging"]
+    assert answers[0]["Notes"] == ["one decides, and has not confirmed this: it is lagging"]
 
 
 @pytest.mark.parametrize(
@@ -104,9 +119,35 @@ def test_explain_refuses_an_incomplete_question(question, error):
     ],
 )
 def test_test_of_a_file_must_hold_for_all_that_it_names(test, failure):
-    failures = list(Judge(parse_rules(f"{RULES}test {test}"), HOSTS, []).list_failed_tests())
+    failures = list(MESH.create_judge(parse_rules(f"{RULES}test {test}")).list_failed_tests())
     expected = f"line 7: the test fails, since {failure}"
     assert [text[: len(expected)] for text in failures] == [expected] * bool(failure)
+
+
+def test_explain_doubts_a_host_that_may_have_kept_removed_rules():
+    (answer,) = explain("laptop db:1", "unable", MESH._replace(mode="off"))
+    assert answer["Allowed"] and "one decides, and has not confirmed" in answer["Notes"][0]
+    assert not explain("laptop db:1", "unable", MESH._replace(mode="off", had_rules=False))[0]["Notes"]
+
+
+@pytest.mark.parametrize(
+    ("line", "error"),
+    [
+        ("test laptop -> 10.32.0.2 tcp:22 denied", "no gateway forwards to 10.32.0.2/32: name its hosts or containers"),
+        ("allow laptop -> 10.32.0.0/12 *", "no gateway forwards to 10.32.0.0/12: name its hosts or containers"),
+        ("allow laptop -> fd00::7 *", "no gateway forwards to fd00::7/128: name its hosts or containers"),
+        ("allow laptop -> 192.168.7.1 *", "no gateway forwards to 192.168.7.1/32: name its hosts or containers"),
+        ("allow laptop -> container:db.weave.local *", "leave out the domain, as in container:db"),
+        ("allow container:db.weave.local.@one -> two *", "leave out the domain, as in container:db"),
+        ("allow laptop -> 10.0.0.0/8,192.168.7.2,container:db.shop *", ""),
+    ],
+)
+def test_word_that_would_match_nothing_is_an_error(line, error):
+    assert list(MESH.list_errors(parse_rules(RULES + line))) == [f"line 7: {error}"] * bool(error)
+
+
+def test_mistyped_container_is_named():
+    assert MESH.list_absent_containers(parse_rules(RULES + "allow container:*@one -> container:bd *")) == ["bd"]
 
 
 def test_weave_npc_for_access_rules_imports_no_client_of_an_api_server():

@@ -1,0 +1,1 @@
+"""Ends the access rules on a host whose keys were turned off."""
