@@ -23,6 +23,11 @@ def test_common_faults_end_without_a_violation():
     assert_every_step_passed(run_chaos(*list_arguments(options, COMMON_FAULTS)))
 
 
+def test_sparse_mesh_ends_without_a_violation():
+    options = "--seed 2 --topology sparse --hosts 7 --password --data-paths mixed --steps 7 --longest 12"
+    assert_every_step_passed(run_chaos(*options.split()))
+
+
 @pytest.mark.timeout(1500)
 def test_every_kind_of_fault_ends_without_a_violation():
     # The runs wait more than they compute, but all at once would starve on two cores.

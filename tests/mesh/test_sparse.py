@@ -163,7 +163,7 @@ def test_further_direct_peer_is_dialled_in_time(is_given_all: bool, seconds: flo
 @pytest.mark.parametrize("discovery", [False, True])
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_spare_link_between_two_sites_stays_listed(seed: int, discovery: bool) -> None:
-    network = Network(seed, limits=SparseMesh.mesh_limits._replace(sparse_above=24))
+    network = Network(seed, limits=SparseMesh.mesh_limits._replace(sparse_above=28))
     sites = [[network.add(first + number, discovery=discovery) for number in range(14)] for first in (1, 101)]
     gateways = list(zip(*sites, strict=True))[:2]
     for one, other in itertools.product(*sites):
@@ -175,9 +175,14 @@ def test_spare_link_between_two_sites_stays_listed(seed: int, discovery: bool) -
     network.clock.run(10)
     for one, other in gateways:
         one.connect([other])
-    network.clock.run(60)
+    network.clock.run(10)
+    network.add(50, discovery=False).connect(sites[0])
+
+    def lacks_link() -> bool:
+        return any(other.number not in one.router.neighbours for one, other in gateways)
+
+    assert not network.clock.run(30, lacks_link, check=0.01)
     assert all(node.router.density.is_sparse for node in network.nodes.values())
-    assert all(other.number in one.router.neighbours for one, other in gateways)
 
 
 @pytest.mark.release
