@@ -124,7 +124,7 @@ rules:
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [create]
-  # The cluster's podSubnet and serviceSubnet.
+  # The cluster's podSubnet, serviceSubnet and controlPlaneEndpoint.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [kubeadm-config]

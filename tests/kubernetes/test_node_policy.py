@@ -87,12 +87,18 @@ def test_deny_all_closes_nodes_and_locks_nobody_out(start_cluster: Callable[...,
     first, last = cluster.nodes
     for address, length in zip(_SECOND_ADDRESSES, (24, 64), strict=True):
         last.run("ip", "address", "add", f"{address}/{length}", "dev", "eth0", "nodad", "preferred_lft", "0")
+    wait_until(
+        "the node publishes them",
+        lambda: all(one in str(cluster.get_object("node", last.name)["metadata"]) for one in _SECOND_ADDRESSES),
+        TIMEOUT_S,
+    )
     npc = partial(run_weave, cluster, last, "npc", check=False)
     clients = {"192.168.99.1": cluster.enter, "node:node1": first.enter, "shop/far": far.enter, "shop/near": near.enter}
     ports = _NODE_PORT, _HOST_PORT, HTTP_PORT
     closed: list[Attempt] = [(one, to, port) for one in clients.values() for to in last.addresses for port in ports]
     closed += [(cluster.enter, to, port) for to in _SECOND_ADDRESSES for port in ports]
     closed += [(pod.enter, last.addresses[0], port) for pod in (far, near) for port in (_SSH, _KUBELET)]
+    closed += [(far.enter, to, _SSH) for to in _SECOND_ADDRESSES]
     agent = cluster.get_object("service", "agent", _NAMESPACE)["spec"]["clusterIPs"]
     closed += [(pod.enter, address, HTTP_PORT) for pod in (far, near) for address in agent]
     await_answered("all ports are open without a policy", closed, closed)

@@ -324,6 +324,9 @@ class RequestHandlers:
         pods = [side.pod for side in (verdict.egress, verdict.ingress) if side.pod is not None]
         unseen = [*self._unenforced.describe_foreign({pod.namespace for pod in pods}), *self._describe_stale_model()]
         unseen += query.describe_unseen()
+        if verdict.ingress.pod and is_host(verdict.ingress.pod):
+            # Each of its addresses may have node ports.
+            query = replace(query, destination=replace(query.destination, node=verdict.ingress.pod.name))
         if service := await describe_service(self._client, query):
             unseen.append(service)
         if nodes := self._unenforced.list_unconfirmed_nodes(pods):

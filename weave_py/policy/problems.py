@@ -115,6 +115,9 @@ ADMISSIONS_NOT_STORED = declare_warning(
 DROPS_NOT_LOGGED = declare_warning("log", "{error}: drops are counted, but not logged (is ulogd running?)")
 NAMES_NOT_LEARNED = declare_warning("names", "{error}; DNS works, but new addresses of names are not allowed")
 DNS_SERVERS_UNKNOWN = declare_warning("dns-servers", summary="the cluster's DNS servers are unknown")
+HOST_ADDRESSES_UNPUBLISHED = declare_warning(
+    "node addresses", "{error}; at this node's further addresses, other nodes' pods have the rights of their nodes"
+)
 FLOWS_MISSING = declare_warning("flows", "{error}; flows may be missing")
 FLOWS_NOT_STORED = declare_warning("flow history", summary="the history of flows cannot be read or saved")
 NO_FLOW_VOLUME = declare_warning(

@@ -21,14 +21,17 @@ NODE_GUARD = make_node_guard(
 )
 ROLES = {"n1": "worker", "n2": "storage"}
 SERVICE = "10.96.0.9"
-# A node port of shop/db, and a Service whose endpoint is a process of n1.
+# A node port of shop/db, and Services whose endpoints are processes of n1.
 _NAT = f"""table inet nat_of_node {{
   chain services {{ type nat hook prerouting priority -100;
     fib daddr type local tcp dport {{ 30080, 30081 }} dnat ip to 10.32.1.3:5432
     fib daddr type local tcp dport {{ 30080, 30081 }} dnat ip6 to [fd00:32:1::3]:5432
     ip daddr {SERVICE} dnat ip to 192.0.2.11
+    fib daddr type local tcp dport 31100 dnat ip to 192.0.2.11:9100
+    fib daddr type local tcp dport 32250 dnat ip to 192.0.2.11:10250
   }}
   chain pods {{ type nat hook postrouting priority 100;
+    ct status dnat ip daddr 192.0.2.11 snat ip to 192.0.2.1NUMBER
     ip saddr 10.32.0.0/12 ip daddr != 10.32.0.0/12 snat ip to 192.0.2.1NUMBER
     ip6 saddr fd00:32::/32 ip6 daddr != {{ fd00:32::/32, ff00::/8 }} snat ip6 to 2001:db8:f::1NUMBER
   }}

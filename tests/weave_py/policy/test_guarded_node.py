@@ -1,5 +1,6 @@
 """weave-npc with --hosts: `explain`, `flows`, `try`, `learn` and audit for nodes, from real packets."""
 
+import itertools
 import json
 import subprocess
 import sys
@@ -14,10 +15,23 @@ from tests.weave_py.policy.cases import FIXTURES, api_node
 from tests.weave_py.policy.daemons import Daemon, cluster, daemons, nft
 from tests.weave_py.policy.guarded import allow, host_policy, in_namespace, translating
 from tests.weave_py.policy.site import Site
-from tests.weave_py.policy.test_hosts_kernel import N1, N2, OPS1, OPS2, OUTSIDE, SHOP1, SHOP2, Case, check, make_cases
+from tests.weave_py.policy.test_hosts_kernel import (
+    N1,
+    N2,
+    OPS1,
+    OPS2,
+    OUTSIDE,
+    SHOP1,
+    SHOP2,
+    Case,
+    check,
+    get_second_addresses,
+    make_cases,
+)
 from tests.weave_py.shared.kube_api.api_server import ApiServer
 from weave_py.policy.model.annotations import AUDIT
 from weave_py.policy.model.hosts import HOSTS
+from weave_py.shared.runtime.finding import EXIT_UNSEEN
 
 pytestmark = pytest.mark.release
 
@@ -107,6 +121,43 @@ def test_explain_names_the_rule_or_the_exemption(guarded: Guarded) -> None:
         assert (done.returncode, text in done.stdout) == (status, True), done.stdout + done.stderr
     check(guarded.place, make_cases(guarded.place, OUTSIDE, N1, "80", False))
     wait_until("the drop is logged", lambda: f"node:n1, policies: {HOSTS}/metrics" in guarded.daemons[0].log, 30)
+
+
+def test_pods_of_other_nodes_keep_their_own_rights_at_an_address_that_the_node_does_not_list(guarded: Guarded) -> None:
+    place, second = guarded.place, get_second_addresses(guarded.place)
+    guarded.apply(host_policy("some", allow(in_namespace("ops"), 9100), allow({"podSelector": {}}, 7000)))
+    wait_until("n2 knows them", lambda: all(one in nft(place, "list table inet weave_npc", "n2") for one in second), 60)
+    admitted = {"22": N2, "10250": N2, "7000": N2, "9100": OPS2}
+    ends = itertools.product((N2, OPS2, SHOP2), admitted.items())
+    check(place, [case for one, (port, its) in ends for case in make_cases(place, one, second, port, one == its)])
+    assert guarded.npc(2, "explain", "shop/cart", second[0], "7000").returncode == 1
+
+
+def test_explain_does_not_vouch_for_a_node_port_whose_endpoint_is_closed(guarded: Guarded) -> None:
+    spec = {"type": "NodePort", "selector": {"app": "agent"}, "ports": [{"port": 9100, "nodePort": 31100}]}
+    guarded.api.objects.put("services", {"metadata": {"namespace": "ops", "name": "agent"}, "spec": spec})
+    outside = {"ipBlock": {"cidr": f"{OUTSIDE[0]}/32"}}
+    guarded.apply(host_policy("port", allow(outside, 31100)))
+    check(guarded.place, make_cases(guarded.place, OUTSIDE, N1[:1], "31100", False))
+    for destination in ("node:n1", get_second_addresses(guarded.place)[0]):
+        done = guarded.npc(1, "explain", OUTSIDE[0], destination, "31100")
+        assert done.returncode == EXIT_UNSEEN and "the endpoints of the Service ops/agent" in done.stdout
+    guarded.apply(host_policy("target", allow(outside, 9100)))
+    check(guarded.place, make_cases(guarded.place, OUTSIDE, N1[:1], "31100", True))
+
+
+def test_balancer_of_the_api_is_open_from_the_first_commit_although_a_list_fails(place: Site) -> None:
+    second = get_second_addresses(place)
+    with cluster(place) as (api, url):
+        configuration = {"ClusterConfiguration": f'controlPlaneEndpoint: "{second[0]}:8443"\n'}
+        metadata = {"namespace": "kube-system", "name": "kubeadm-config"}
+        api.objects.put("configmaps", {"metadata": metadata, "data": configuration})
+        api.objects.put("networkpolicies", host_policy("none"))
+        api.fail(429, path="/apis/discovery.k8s.io/v1/namespaces/default/endpointslices")
+        with daemons(place, url, "--hosts"):
+            assert all("8443" in nft(place, "list table inet weave_npc", node) for node in place.hosts)
+            cases = [case for client in (N2, OUTSIDE) for case in make_cases(place, client, second[:1], "8443", True)]
+            check(place, cases + make_cases(place, OUTSIDE, N1, "8443", False))
 
 
 def test_api_server_that_is_no_node_reaches_the_kubelet_and_one_that_is_stays_open(guarded: Guarded) -> None:

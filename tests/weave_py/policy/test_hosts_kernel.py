@@ -2,22 +2,27 @@
 
 import contextlib
 import itertools
+import select
+import socket
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from ipaddress import ip_network
 
 import pytest
 
 from lab.net import inside, run
-from tests.weave_py.policy.cases import Cluster
+from linux.netns import run_in_namespace
+from tests.weave_py.policy.cases import Cluster, api_node
 from tests.weave_py.policy.guarded import SERVICE, allow, host_policy, in_namespace, make_cluster, packed, translating
+from tests.weave_py.policy.models import apply_object
 from tests.weave_py.policy.nodes_kernel import Node
 from tests.weave_py.policy.site import Probe, Site
 from weave_py.policy.compiler.base_chains import Options
 from weave_py.policy.compiler.plan import Hook
 from weave_py.policy.model import policy
 from weave_py.policy.model.cluster import Model
-from weave_py.policy.model.hosts import HOSTS, JOINED
+from weave_py.policy.model.hosts import HOSTS, JOINED, VRRP
 from weave_py.policy.model.traffic import Direction, Protocol
 from weave_py.policy.model.verdict import ICMP, ICMP6, Ends, PolicyConnection, judge
 from weave_py.router.bridge.firewall.routing_rules import TUNNEL_MARK
@@ -138,6 +143,53 @@ def test_node_admits_only_what_its_policy_allows_or_keeps_open(place: Site, hook
             cluster.delete("NetworkPolicy", HOSTS, "workers")
         follow(nodes, clusters)
         check(place, [(probe, True) for probe, _ in cases], model)
+
+
+def test_stale_node_with_the_same_address_does_not_open_its_successor(place: Site) -> None:
+    clusters = [make_cluster(name, WORKERS) for name in place.hosts]
+    cases = [case for port in ("22", "9100", "10250") for case in make_cases(place, SHOP2, N1, port, False)]
+    stale = api_node({"name": "a-old", "labels": {"role": "gone"}, "ips": N1})
+    with translating(place), enforcing(place, clusters, Options()) as nodes:
+        for cluster in clusters:
+            apply_object(cluster.model, "Node", stale)
+        follow(nodes, clusters)
+        check(place, cases, clusters[1].model)
+        stale["status"]["conditions"] = [{"type": "Ready", "status": "Unknown"}]
+        for cluster in clusters:
+            apply_object(cluster.model, "Node", stale)
+            cluster.apply("NetworkPolicy", host_policy("open", {}, role="gone"))
+        follow(nodes, clusters)
+        check(place, cases + make_cases(place, OPS2, N1, "9100", True), clusters[1].model)
+
+
+@pytest.mark.parametrize("hook", [Hook.FORWARD, Hook.POSTROUTING])
+def test_node_port_of_an_open_node_leads_round_no_policy(place: Site, hook: Hook) -> None:
+    clusters = [make_cluster(name, WORKERS) for name in place.hosts]
+    # Each port leads to that of n1 which is 22000 lower. n2 sees the pods of n1 as that node.
+    cases = [case for pod in (SHOP1, SHOP2) for case in make_cases(place, pod, N2[:1], "31100", False)]
+    cases += make_cases(place, SHOP1, N2[:1], "32250", False) + make_cases(place, OPS2, N2[:1], "31100", True)
+    with translating(place):
+        check(place, [(probe, True) for probe, _ in cases])
+        with enforcing(place, clusters, Options(hook)):
+            check(place, cases)
+
+
+def test_vrrp_reaches_a_closed_node_unless_a_pod_sends_it(place: Site) -> None:
+    def arrives(source: str, destination: str) -> bool:
+        open_socket = partial(socket.socket, socket.AF_INET, socket.SOCK_RAW, VRRP)
+        sender = run_in_namespace(f"/run/netns/{place.namespace_of(source)}", open_socket)
+        with sender, place.on_host("n1", open_socket) as receiver:
+            sender.bind((source, 0))
+            sender.sendto(bytes(20), (destination, 0))
+            is_allowed = judge(model, PolicyConnection(packed(source), packed(destination), VRRP)).allowed
+            assert bool(select.select([receiver], [], [], 10 if is_allowed else 0.3)[0]) == is_allowed
+            return is_allowed
+
+    clusters = [make_cluster(name, host_policy("none")) for name in place.hosts]
+    model, second = clusters[0].model, get_second_addresses(place)[0]
+    model.own_addresses = frozenset([packed(second)])
+    with enforcing(place, clusters, Options()):
+        assert arrives(N2[0], N1[0]) and arrives(OUTSIDE[0], second) and not arrives(OPS1[0], N1[0])
 
 
 def test_node_without_rules_reaches_only_ports_that_a_rule_opens(place: Site) -> None:

@@ -34,6 +34,7 @@ from weave_py.shared.kube_api.resource import (
     BRIDGE_ADDRESSES,
     FULL_LABEL,
     NODES,
+    OTHER_ADDRESSES,
     POD_ADDRESSES,
     PROVISIONAL_ADDRESS,
     REFUSED_ALIASES,
@@ -140,9 +141,8 @@ async def clean_node_object(client: KubeClient, node: str, log: logging.Logger) 
         await client.patch(NODES, node, patch, subresource="status")
         log.info("removed the condition %s", NETWORK_UNAVAILABLE)
     annotations = document["metadata"].get("annotations") or {}
-    if ours := [
-        name for name in (BRIDGE_ADDRESSES, POD_ADDRESSES, PROVISIONAL_ADDRESS, REFUSED_ALIASES) if name in annotations
-    ]:
+    names = BRIDGE_ADDRESSES, OTHER_ADDRESSES, POD_ADDRESSES, PROVISIONAL_ADDRESS, REFUSED_ALIASES
+    if ours := [name for name in names if name in annotations]:
         await client.patch(NODES, node, {"metadata": {"annotations": dict.fromkeys(ours)}}, subresource="status")
         log.info("removed the annotations %s", ", ".join(ours))
     if FULL_LABEL in (document["metadata"].get("labels") or ()):

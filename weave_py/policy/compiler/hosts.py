@@ -25,7 +25,7 @@ from weave_py.policy.compiler.plan_edit import PlanEditor
 from weave_py.policy.compiler.pod_sets import ADDRESS_KEYS, PodSets, SetIdentity
 from weave_py.policy.compiler.policy_rules import combine_conditions
 from weave_py.policy.model.cluster import Model
-from weave_py.policy.model.hosts import ESP, HOSTS, ICMP_ERRORS, Clients, HostGuard
+from weave_py.policy.model.hosts import ESP, HOSTS, ICMP_ERRORS, VRRP, Clients, HostGuard
 from weave_py.policy.model.multicast import MULTICAST
 from weave_py.policy.model.objects import PodKey
 from weave_py.policy.model.pods import DirtyKeys
@@ -44,7 +44,7 @@ _LOCAL = {4: "host-local4", 16: "host-local6"}
 _BEFORE_DNAT, _AFTER_IPVS, _AFTER_SNAT = -110, 101, 102
 _SOURCE, _DESTINATION = OWN_ADDRESS[Direction.EGRESS], OWN_ADDRESS[Direction.INGRESS]
 _NODE_PORTS = tuple(PortRange(protocol, 30000, 32767) for protocol in Protocol)
-_ALL_NODES = NodePeer(EVERYTHING)
+_ALL_NODES = NodePeer(EVERYTHING, with_others=True)
 # No policy has this key.
 _USER = ((HOSTS, ""), Direction.INGRESS)
 _ACCEPT, _COUNT = Accept(), Accept(counted=True)
@@ -86,7 +86,7 @@ class HostRules:
             self._classify_hosts(changed & {model.node} if is_joined else changed)
         pods = [model.pods[key] for key in local_pods]
         host_ports = {PortRange(one.protocol, one.port, one.port) for pod in pods for one in pod.host_ports}
-        api = model.api_servers, model.list_control_plane()
+        api = model.api_servers, model.api_balancers, model.list_control_plane()
         inputs = self._classes, self._policies.get(model.node), model.pod_networks, host_ports, api
         self.has_changed = False
         if has_new_policies or inputs != self._inputs:
@@ -127,9 +127,9 @@ class HostRules:
 
     def _map_nodes(self, names: Iterable[str]) -> None:
         for name in names:
-            addresses = self._model.node_addresses(name)
+            addresses = self._model.host_addresses(name)
             for address in addresses.union(self._addresses.pop(name, ())):
-                chain = self.find_class(self._model.node_of(address))
+                chain = self.find_class(self._model.host_of(address))
                 self._editor.map_key(_CLASSES[len(address)], address, chain or None)
             if addresses:
                 self._addresses[name] = addresses
@@ -174,6 +174,8 @@ class HostRules:
         for one in self._guard.open_ports:
             if one.ports and one.clients in clients:
                 yield from self._compile_rule(PolicyRule((), one.ports, ()), _ACCEPT, f"open to {one.clients.value}")
+        if Clients.UNDERLAY in clients:
+            yield Rule((plan.IpProtocol(VRRP),), (_ACCEPT,), "VRRP")
 
     def _accept_control_packets(self) -> Iterator[Rule]:
         yield from ACCEPT_DISCOVERY
@@ -233,7 +235,7 @@ class HostRules:
         yield Chain(_FROM_PODS, tuple(self._accept_ports(Clients.PODS)))
 
     def _accept_api(self) -> Iterator[Rule]:
-        for address, port in sorted(self._model.api_servers):
+        for address, port in sorted(self._model.api_servers | self._model.api_balancers):
             to_server = plan.ToNetwork(str(ip_address(address))), plan.PortsIn((PortRange(Protocol.TCP, port, port),))
             yield Rule(to_server, (_ACCEPT,), "API server")
         for address in self._model.list_control_plane():
@@ -275,9 +277,11 @@ class HostRules:
     def _make_sender_chains(self, exempt: tuple[Rule, ...], control: tuple[Rule, ...]) -> Iterator[Chain]:
         classes = (_when(then=plan.Vmap(_DESTINATION[size], name)) for size, name in _CLASSES.items())
         yield Chain(_TO_OTHER, (*exempt[1:], *control, _when(then=Jump(_BY_CLIENT)), *classes))
-        # What another node has sent may be any of its pods, and has been judged there.
-        elsewhere: list[Match] = [plan.Established(), plan.HasSocket(), *self._match_nodes(_SOURCE)]
-        rules = [_when(match, then=_ACCEPT) for match in elsewhere]
+        rules = [exempt[0], _when(plan.HasSocket(), then=_ACCEPT)]
+        # Another node has judged its packet, but not for the endpoint to which a port of this node leads.
+        for (size, own), to_node in zip(_LOCAL.items(), self._match_nodes(_DESTINATION), strict=True):
+            rules.append(_when(to_node, plan.DialledInSet(size, own), then=Goto(_TO_OTHER)))
+        rules += (_when(match, then=_ACCEPT) for match in self._match_nodes(_SOURCE))
         rules += (_when(match, then=Goto(_TO_OTHER)) for match in self._match_nodes(_DESTINATION))
         yield Chain(f"{BASE}-forward", tuple(rules), make_group_base(self._options))
         rules = [exempt[0], _when(plan.OutInterface("lo"), then=_ACCEPT)]

@@ -195,7 +195,7 @@ class PodSets:
         addresses: set[bytes] = set()
         for name in names if peers else ():
             addresses.update(self._node_addresses.pop(name, ()))
-            if present := self._model.node_addresses(name):
+            if present := self._model.host_addresses(name):
                 self._node_addresses[name] = present
                 addresses |= present
         for peer, address in product(peers, addresses):
@@ -207,7 +207,7 @@ class PodSets:
 
     def _fill_node_set(self, peer: NodePeer) -> None:
         if not self._node_addresses:
-            self._node_addresses = {name: self._model.node_addresses(name) for name in self._model.nodes}
+            self._node_addresses = {name: self._model.host_addresses(name) for name in self._model.nodes}
         addresses = self._model.select_node_addresses(peer)
         for size, target in self._shared[peer].sets.items():
             self._editor.replace_elements(target, {address for address in addresses if len(address) == size})
@@ -315,7 +315,7 @@ def _naming_key(identity: SetIdentity) -> Part:
     if isinstance(identity, PodPeer):
         return ["pods", identity.namespace, _selector_key(identity.namespaces), _selector_key(identity.pods)]
     if isinstance(identity, NodePeer):
-        return ["nodes", _selector_key(identity.nodes), *map(str, identity.blocks)]
+        return ["nodes", _selector_key(identity.nodes), *map(str, identity.blocks), *["others"] * identity.with_others]
     if isinstance(identity, NamedPorts):
         return ["ports", str(identity.local), [[port.name, port.protocol.name] for port in identity.ports]]
     return ["block", str(identity.size), [[str(first), str(last)] for first, last in identity.spans]]

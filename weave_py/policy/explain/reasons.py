@@ -37,7 +37,7 @@ def _explain_peer(model: Model, peer: IpBlockPeer | NodePeer | PodPeer, address:
         excepted = next(network for network in peer.exceptions if ip in network)
         return f"{ip} is in the exception {excepted} of {peer.network}"
     if isinstance(peer, NodePeer):
-        node = model.node_of(address)
+        node = model.host_of(address) if peer.with_others else model.node_of(address)
         return f"{peer} wanted, {ip} is " + (f"node {node}" if node else "not a node")
     if pod is None and (alias := model.find_alias(address)):
         return f"{ip} is in cluster {alias.cluster}, which only an ipBlock selects"

@@ -201,8 +201,8 @@ class FlowAttribution:
         model = self._policies.model
         if sighting.denied:
             return True
-        is_from_other_node = source or model.node_of(sighting.source) not in ("", self._node)
-        if is_from_other_node and model.node_of(sighting.destination):
+        is_from_other_node = source or model.host_of(sighting.source) not in ("", self._node)
+        if is_from_other_node and model.host_of(sighting.destination):
             return False
         return not judge(model, PolicyConnection(*sighting[:4]), ends=Ends(source, None, host=host)).ingress.exemption
 
@@ -251,7 +251,7 @@ class FlowAttribution:
         return cached[1]
 
     def _find_node(self, address: bytes) -> str:
-        return self._node if address in self.node_addresses else self._policies.model.node_of(address)
+        return self._node if address in self.node_addresses else self._policies.model.host_of(address)
 
     def _decide_flow(self, key: FlowKey, sighting: Sighting, ends: Ends, to_own_node: bool) -> Decision:
         version = self._policies.model.policy_version

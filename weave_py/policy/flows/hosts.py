@@ -30,8 +30,8 @@ def assign_roles(model: Model, records: Iterable[FlowRecord]) -> list[FlowRecord
             model, connection, ends=Ends(None, None, host=model.find_host(key.destination.name))
         ).ingress.exemption:
             continue
-        # No selector matches an address that its Node does not list.
-        is_unlisted = key.source.name in model.nodes and not model.node_of(key.source.address)
+        # No selector matches an address that its node no longer has.
+        is_unlisted = key.source.name in model.nodes and not model.host_of(key.source.address)
         if key.source.kind is EndpointKind.NODE and not is_unlisted:
             key = key._replace(source=_find_role(model, key.source.name))
         assigned.append(replace(record, key=key._replace(destination=_find_role(model, key.destination.name))))

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from weave_py.policy.model.cluster_policy import ClusterPolicy
 from weave_py.policy.model.hosts import HOSTS, HostGuard, make_host, with_host_peers
 from weave_py.policy.model.link_local import is_link_local
-from weave_py.policy.model.objects import Carrier, Node, Pod, PodKey
+from weave_py.policy.model.objects import NO_ADDRESSES, Carrier, Node, Pod, PodKey
 from weave_py.policy.model.pods import DirtyKeys, PodModel, remove_from_index
 from weave_py.policy.model.policy import NodePeer, PodPeer, Policy, PolicyKey
 from weave_py.policy.model.ranges import Network
@@ -49,6 +49,10 @@ class Model(PodModel):
         self.own_addresses: frozenset[bytes] = frozenset()
         # The address and the port of each API server, which no policy for nodes may cut off.
         self.api_servers: frozenset[tuple[bytes, int]] = frozenset()
+        # The same for a load balancer in front of them.
+        self.api_balancers: frozenset[tuple[bytes, int]] = frozenset()
+        # The nodes that have each of the `other_addresses`.
+        self._others_at: dict[bytes, set[str]] = {}
         super().__init__()
         self.namespaces: dict[str, Labels] = {}
         self.policies: dict[PolicyKey, Policy] = {}
@@ -121,13 +125,17 @@ class Model(PodModel):
         self.publications.put_node(new)
         self._update_published(new.name)
         # No rule depends on these fields.
-        new = replace(new, pod_addresses=None, carrier=Carrier.NONE, pods_version=0, is_ready=True)
+        new = replace(new, pod_addresses=None, carrier=Carrier.NONE, pods_version=0)
+        if not self.guard:
+            new = replace(new, is_ready=True, other_addresses=NO_ADDRESSES)
         if self._node_objects.get(new.name) == new:
             return
         self._remove_node(new.name)
         self._node_objects[new.name], self.nodes[new.name] = new, new.addresses
         for address in self.node_addresses(new.name):
             self._nodes_at.setdefault(address, set()).add(new.name)
+        for address in new.other_addresses:
+            self._others_at.setdefault(address, set()).add(new.name)
         self._dirty.nodes.add(new.name)
         self.policy_version += 1
 
@@ -142,6 +150,8 @@ class Model(PodModel):
             return
         for address in self.node_addresses(name):
             remove_from_index(self._nodes_at, address, name)
+        for address in self._node_objects[name].other_addresses:
+            remove_from_index(self._others_at, address, name)
         del self._node_objects[name], self.nodes[name]
         self._dirty.nodes.add(name)
         self.policy_version += 1
@@ -164,7 +174,10 @@ class Model(PodModel):
         return {address for name in self.nodes for address in self._match_node(peer, name)}
 
     def is_node_address(self, peer: NodePeer, address: bytes) -> bool:
-        return any(address in self._match_node(peer, name) for name in self._nodes_at.get(address, ()))
+        return any(address in self._match_node(peer, name) for name in self._list_claimants(address))
+
+    def _list_claimants(self, address: bytes) -> list[str]:
+        return sorted((*self._nodes_at.get(address, ()), *self._others_at.get(address, ())))
 
     def _match_node(self, peer: NodePeer, name: str) -> frozenset[bytes]:
         """Return the addresses of a node that a peer selects."""
@@ -172,7 +185,7 @@ class Model(PodModel):
         if not peer.nodes.matches(node.labels):
             return frozenset()
         if not peer.blocks:
-            return self.node_addresses(name)
+            return self.host_addresses(name) if peer.with_others else self.node_addresses(name)
         sizes = {len(address) for address in node.addresses if any(address in block for block in peer.blocks)}
         sources = node.bridge_addresses & (node.source_addresses or node.bridge_addresses)
         return frozenset(address for address in sources if len(address) in sizes)
@@ -189,7 +202,21 @@ class Model(PodModel):
         return make_host(self._node_objects[name]) if self.guard and name in self.nodes else None
 
     def find_host_at(self, address: bytes) -> Pod | None:
-        return self.find_host(self.node if address in self.own_addresses else self.node_of(address))
+        if not self.guard:
+            return None
+        return self.find_host(self.node if address in self.own_addresses else self.host_of(address))
+
+    def host_addresses(self, name: str) -> frozenset[bytes]:
+        node = self._node_objects.get(name)
+        return NO_ADDRESSES if node is None else self.node_addresses(name) | node.other_addresses
+
+    def host_of(self, address: bytes) -> str:
+        """Like `node_of`, with the `other_addresses`. A dead Node may still list an address that has moved on."""
+        names = self._list_claimants(address)
+        return max(names, key=self._rank_host) if self.guard and len(names) > 1 else min(names, default="")
+
+    def _rank_host(self, name: str) -> tuple[bool, bool]:
+        return self._node_objects[name].is_ready, bool(self.policies_guarding(self.find_host(name)))
 
     def list_own_addresses(self) -> frozenset[bytes]:
         """This node's addresses without the link-local ones, which come and go with the ports of pods."""
@@ -197,7 +224,7 @@ class Model(PodModel):
 
     def list_control_plane(self) -> list[bytes]:
         """The addresses of the API servers that are not those of nodes, as in a managed cluster."""
-        return sorted({address for address, _ in self.api_servers if address not in self._nodes_at})
+        return sorted({address for address, _ in self.api_servers if not self.host_of(address)})
 
     def policies_guarding(self, host: Pod | None, *, audit: bool = False) -> list[Policy]:
         """The enforced policies that isolate a host, sorted by name; with `audit`, the audited ones too."""

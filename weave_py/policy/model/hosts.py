@@ -16,6 +16,8 @@ from weave_py.policy.model.traffic import Direction, PortRange, Protocol
 
 HOSTS = "weave-hosts"
 ESP = 50
+# Without VRRP, each keepalived of a control plane would take its virtual address.
+VRRP = 112
 # The types of ICMP errors, by IP version. Conntrack does not relate those about the tunnel's untracked packets.
 ICMP_ERRORS = {4: (3, 11, 12), 6: (1, 2, 3, 4)}
 _EGRESS_FAULT = f"egress rules have no effect on nodes: remove Egress from the policy in {HOSTS}"
@@ -106,6 +108,6 @@ def _translate_peer(peer: Peer) -> Iterator[Peer]:
         by_name = (one for one in peer.namespaces.requirements if (one.key, one.operator) == (NAMESPACE_LABEL, "In"))
         names = {name for one in by_name for name in one.values}
     if HOSTS in names:
-        yield NodePeer(peer.pods)
+        yield NodePeer(peer.pods, with_others=True)
     if names != {HOSTS}:
         yield peer

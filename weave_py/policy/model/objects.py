@@ -17,7 +17,7 @@ from weave_py.policy.model.policy import NamedPort
 from weave_py.policy.model.ranges import Network
 from weave_py.policy.model.selector import Labels
 from weave_py.policy.model.traffic import Protocol
-from weave_py.shared.kube_api.resource import BRIDGE_ADDRESSES, POD_ADDRESSES
+from weave_py.shared.kube_api.resource import BRIDGE_ADDRESSES, OTHER_ADDRESSES, POD_ADDRESSES
 
 Document = Mapping[str, Any]
 PodKey = tuple[str, str]
@@ -26,8 +26,10 @@ PodKey = tuple[str, str]
 NAMESPACE_LABEL = "kubernetes.io/metadata.name"
 # This separates name and UID in the key of a lingering pod (`weave_py.policy.model.pods`). No name contains it.
 LINGERING_MARK = "~"
+MAX_OTHER_ADDRESSES = 256
 # The replicas of a workload have equal labels and ports, and share one copy.
 _SHARED_VALUES = 512
+NO_ADDRESSES: frozenset[bytes] = frozenset()
 _FINISHED_PHASES = ("Succeeded", "Failed")
 _PROTOCOLS = {protocol.name: protocol for protocol in Protocol}
 # This annotation holds the UID of a static pod. The API server shows a mirror pod, which has another UID.
@@ -156,6 +158,8 @@ class Node:
     is_ready: bool = True
     # The peer of the mesh that describes its pods; 0 before it has a router, and None if it does not describe them.
     describer: int | None = None
+    # The addresses that its weave-npc has found besides these. Only the policies for nodes know them.
+    other_addresses: frozenset[bytes] = frozenset()
 
 
 def make_lingering_key(key: PodKey, uid: str) -> PodKey:
@@ -172,8 +176,7 @@ def strip_lingering_key(key: PodKey) -> PodKey:
 def parse_node(document: Document) -> Node:
     metadata = document["metadata"]
     annotations = metadata.get("annotations") or {}
-    texts = str(annotations.get(BRIDGE_ADDRESSES) or "").replace(",", " ").split()
-    on_bridge = frozenset(filter(None, map(pack_address, texts)))
+    on_bridge, others = (_parse_address_list(annotations.get(name)) for name in (BRIDGE_ADDRESSES, OTHER_ADDRESSES))
     boot_id = ((document.get("status") or {}).get("nodeInfo") or {}).get("bootID") or ""
     text = annotations.get(POD_ADDRESSES) or ""
     carrier, describer, version, published = _parse_pod_addresses_annotation(text, boot_id)
@@ -183,7 +186,14 @@ def parse_node(document: Document) -> Node:
     conditions = (document.get("status") or {}).get("conditions") or ()
     is_ready = all(one.get("status") == "True" for one in conditions if one.get("type") == "Ready")
     fields = metadata["name"], parse_labels(document), addresses, on_bridge, boot_id, published, external, cidrs
-    return Node(*fields, carrier=carrier, pods_version=version, is_ready=is_ready, describer=describer)
+    return Node(
+        *fields, carrier=carrier, pods_version=version, is_ready=is_ready, describer=describer, other_addresses=others
+    )
+
+
+def _parse_address_list(text: object) -> frozenset[bytes]:
+    texts = str(text or "").replace(",", " ").split()[:MAX_OTHER_ADDRESSES]
+    return frozenset(filter(None, map(pack_address, texts))) if texts else NO_ADDRESSES
 
 
 def _parse_pod_cidrs(spec: Document) -> Iterator[Network]:

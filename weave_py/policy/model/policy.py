@@ -80,6 +80,7 @@ class NodePeer:
 
     nodes: Selector
     blocks: tuple[IpBlockPeer, ...] = ()
+    with_others: bool = False  # it includes their `other_addresses`
 
     def __str__(self) -> str:
         return f"bridges of nodes in {' or '.join(map(str, self.blocks))}" if self.blocks else f"nodes {self.nodes}"

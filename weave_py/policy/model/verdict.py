@@ -17,7 +17,7 @@ from ipaddress import ip_address
 
 from weave_py.policy.model.cluster import Model
 from weave_py.policy.model.cluster_policy import Action, ClusterPolicy, ClusterRule, Tier
-from weave_py.policy.model.hosts import ESP, Clients, is_host
+from weave_py.policy.model.hosts import ESP, VRRP, Clients, is_host
 from weave_py.policy.model.link_local import NO_FILTER, LinkLocalFilter
 from weave_py.policy.model.multicast import IGMP, derive_group_rule, is_chosen_group, names_group
 from weave_py.policy.model.objects import Pod
@@ -325,11 +325,16 @@ def _find_host_exemption(model: Model, connection: PolicyConnection, ends: Ends)
         return "a host forwards the packets of its own containers" if is_local else ""
     if connection.protocol == ESP and not guard.is_joined:
         return "ESP is never filtered"
-    if connection.protocol == Protocol.TCP and (destination, connection.port) in model.api_servers:
+    if (
+        connection.protocol == Protocol.TCP
+        and (destination, connection.port) in model.api_servers | model.api_balancers
+    ):
         return "the API server is never filtered"
     clients = {Clients.ALL, Clients.PODS if ends.source or model.in_pod_networks(source) else Clients.UNDERLAY}
-    if (model.node_of(source) and model.node_of(destination)) or source in model.list_control_plane():
+    if (model.host_of(source) and model.host_of(destination)) or source in model.list_control_plane():
         clients = set(Clients)
+    if connection.protocol == VRRP and Clients.UNDERLAY in clients and not guard.is_joined:
+        return "VRRP is never filtered"
     candidates = (one for one in guard.open_ports if one.clients in clients)
     return next((one.reason for one in candidates if any(port_matches(its, connection, None) for its in one.ports)), "")
 

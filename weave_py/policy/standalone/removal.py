@@ -10,7 +10,7 @@ import logging
 import time
 
 from weave_py.shared.kube_api.client import KubeClient
-from weave_py.shared.kube_api.resource import DAEMON_SETS, NODES, POD_ADDRESSES, PODS, Object
+from weave_py.shared.kube_api.resource import DAEMON_SETS, NODES, OTHER_ADDRESSES, POD_ADDRESSES, PODS, Object
 from weave_py.shared.runtime.finding import abbreviate_names
 
 _NAME, _NAMESPACE, _LABEL = "weave-net", "kube-system", "weave.works/standalone"
@@ -20,7 +20,8 @@ _TIMEOUT_S, _POLL_INTERVAL_S = 240.0, 1.0
 
 
 async def withdraw_addresses(client: KubeClient, node: str) -> None:
-    await client.patch(NODES, node, {"metadata": {"annotations": {POD_ADDRESSES: None}}}, subresource="status")
+    annotations = dict.fromkeys((POD_ADDRESSES, OTHER_ADDRESSES))
+    await client.patch(NODES, node, {"metadata": {"annotations": annotations}}, subresource="status")
 
 
 async def clean_nodes(client: KubeClient, log: logging.Logger) -> bool:

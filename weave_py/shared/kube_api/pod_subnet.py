@@ -7,6 +7,7 @@ uses is in the annotations of the ConfigMap `weave-net`.
 import re
 from http import HTTPStatus
 from ipaddress import IPv4Network, IPv6Network, ip_network
+from urllib.parse import urlsplit
 
 from weave_py.shared.kube_api import DEFAULT_RANGE
 from weave_py.shared.kube_api.client import KubeClient
@@ -20,6 +21,7 @@ PEERS_ANNOTATION = "kube-peers.weave.works/peers"
 RANGE_ANNOTATION, CHOSEN_RANGE_ANNOTATION = "weave-py/range", "weave-py/chosen-range"
 
 _NAME, _NAMESPACE = "kubeadm-config", "kube-system"
+_API_PORT = 6443
 _REMEDY = "set IPALLOC_RANGE to a network such as 10.32.0.0/12"
 _COMMENT = re.compile(r"(?:^|\s)#.*")
 _CIDR = r"[^\s,\"'{}]+"
@@ -61,6 +63,20 @@ async def read_service_subnets(client: KubeClient) -> PodSubnets:
         if error.status not in (HTTPStatus.NOT_FOUND, HTTPStatus.FORBIDDEN):
             raise
         return ()
+
+
+async def read_control_plane_endpoint(client: KubeClient) -> tuple[str, int] | None:
+    """Ask the cluster for the host and port that its nodes dial. Raises KubeError if a retry may succeed."""
+    try:
+        config_map = await client.get(CONFIG_MAPS, _NAME, _NAMESPACE)
+        endpoint = urlsplit("//" + _find_networks("controlPlaneEndpoint", _read_configuration(config_map)))
+        return (endpoint.hostname, endpoint.port or _API_PORT) if endpoint.hostname else None
+    except ApiError as error:
+        if error.status not in (HTTPStatus.NOT_FOUND, HTTPStatus.FORBIDDEN):
+            raise
+        return None
+    except ValueError:
+        return None
 
 
 async def read_pod_subnets(client: KubeClient) -> PodSubnets:

@@ -9,6 +9,8 @@ from urllib.parse import quote
 Object = dict[str, Any]
 # This annotation of a Node lists its addresses on the pods' bridge, which its status lacks.
 BRIDGE_ADDRESSES = "weave.works/bridge-addresses"
+# With policies for nodes, this one lists the addresses of its further interfaces, and its virtual addresses.
+OTHER_ADDRESSES = "weave.works/other-addresses"
 # The address at which routers dial a node whose status has none yet.
 PROVISIONAL_ADDRESS = "weave.works/provisional-address"
 # This annotation lists the addresses of its pods, which their status shows only later.

@@ -89,7 +89,9 @@ rules:
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [create]
-  # The cluster's podSubnet and serviceSubnet.
+  {{- end }}
+  {{- if or $router .Values.networkPolicy.hosts }}
+  # The cluster's podSubnet, serviceSubnet and controlPlaneEndpoint.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [kubeadm-config]

@@ -9,7 +9,7 @@ import pytest
 from tests.weave_py.kubernetes.plugin.stand_in import StandIn
 from tests.weave_py.kubernetes.plugin.test_corefile import BLOCK, CLUSTER
 from weave_py.kubernetes.plugin.client import Result
-from weave_py.shared.kube_api.resource import BRIDGE_ADDRESSES, POD_ADDRESSES, PROVISIONAL_ADDRESS
+from weave_py.shared.kube_api.resource import BRIDGE_ADDRESSES, OTHER_ADDRESSES, POD_ADDRESSES, PROVISIONAL_ADDRESS
 
 
 def test_objects_are_deleted_once_the_new_generation_has_cleaned_all_nodes(healthy: StandIn, monkeypatch) -> None:
@@ -38,6 +38,7 @@ def test_nodes_that_are_not_clean_are_named_and_given_up_only_with_force(mixed: 
         "nodes",
         "--all",
         f"{BRIDGE_ADDRESSES}-",
+        f"{OTHER_ADDRESSES}-",
         f"{POD_ADDRESSES}-",
         f"{PROVISIONAL_ADDRESS}-",
     ) in mixed.calls

@@ -32,7 +32,12 @@ from weave_py.kubernetes.plugin.terminal import clear_progress, show_progress, w
 
 _DAEMONSET = SYSTEM, f"daemonset/{DAEMONSET}"
 _SECRETS = "secret/weave-passwd", "secret/weave-mesh"
-_NODE_ANNOTATIONS = ("weave.works/bridge-addresses", "weave.works/pod-addresses", "weave.works/provisional-address")
+_NODE_ANNOTATIONS = (
+    "weave.works/bridge-addresses",
+    "weave.works/other-addresses",
+    "weave.works/pod-addresses",
+    "weave.works/provisional-address",
+)
 _POLL_INTERVAL_S = 1
 
 
