@@ -20,6 +20,7 @@ from mesh.base.names import parse_peer_name
 from mesh.gossip.replication import Codec, Update, Updates, Version
 from mesh.overlay.bindings_wire import WITHDRAWN, BindingCodec, Macs
 from mesh.overlay.owners import OwnerCodec, Rows
+from mesh.session.signatures import PrivateKey
 from weave_py.policy.model.descriptions import describe_pod
 from weave_py.policy.model.objects import PodAddresses, parse_pod
 from weave_py.policy.model.publications import Publication
@@ -28,6 +29,7 @@ from weave_py.router.monitor.service import until_tick
 from weave_py.shared.ipam.ranges import Range
 from weave_py.shared.kube_api.resource import BRIDGE_ADDRESSES, POD_ADDRESSES
 
+_KEY = PrivateKey(bytes(32))
 _ARP_FLOODS = 3
 _RELEASE_S = 600.0
 # All nodes together report this many links to the mesh monitor.
@@ -62,7 +64,9 @@ class RemoteNode:
         return Pod(serial, self.number, team, (IPv4Address(address), POD_RANGE6[address])[: 1 + self._dual_stack])
 
     def write_node(self) -> None:
-        describer = {"describer": parse_peer_name(peer_name(self.number))} if self._is_large else {}
+        describer = (
+            {"describer": [parse_peer_name(peer_name(self.number)), _KEY.public.hex()]} if self._is_large else {}
+        )
         carrier = json.dumps({"boot": api.BOOT_ID, "mesh": True, **describer})
         self._objects.write_node(
             self.number,
@@ -131,10 +135,8 @@ class RemoteNode:
                 described[key] = one
             if is_removed:
                 del entries[key]
-        count = len(described) if self._is_large else None
-        self._publication = Publication(
-            name_node(self.number), api.BOOT_ID, time.monotonic_ns(), entries, described, count
-        )
+        new = Publication(name_node(self.number), api.BOOT_ID, time.monotonic_ns(), entries, described)
+        self._publication = new.add_signature(_KEY.sign) if self._is_large else new
         self._publish("owners", self._publication.encode_changes(previous))
 
     def _publish(self, channel: str, changes: Macs | Rows) -> None:

@@ -141,6 +141,7 @@ class Replica(Generic[Content]):
     """One router's copy of a channel's state, and the channel's gossiper (`mesh.base.interfaces.Gossiper`).
 
     `open_channel` is `Router.open_channel`. `other_unicast(sender, message)` gets the unicasts that `codec` declines.
+    `on_ignored(update)` gets the broadcasts that are no newer than our copy.
     """
 
     def __init__(
@@ -150,10 +151,12 @@ class Replica(Generic[Content]):
         codec: Codec[Content],
         store: ReplicaStore[Content],
         other_unicast: Callable[[PeerName, bytes], None] = lambda sender, message: None,
+        on_ignored: Callable[[Update[Content]], None] = lambda update: None,
     ) -> None:
         self._codec = codec
         self._store = store
         self._other_unicast = other_unicast
+        self._on_ignored = on_ignored
         self.channel = open_channel(name, self, digest=True)
         self._incarnations = incarnations = self.channel.incarnations
         self._ourself = incarnations.ourself
@@ -209,6 +212,8 @@ class Replica(Generic[Content]):
             case Updates([update]) if update.version.origin == source != self._ourself:
                 if self._merge_update(source, update):
                     self._repair.add_recent(self.channel.name, update.version)
+                elif not self.is_newer(update.version):
+                    self._on_ignored(update)
         return message
 
     def on_gossip(self, message: bytes) -> None:

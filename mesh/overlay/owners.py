@@ -1,6 +1,6 @@
 """The channel `owners`, on which each host advertises which pod has which of its addresses.
 
-A host's state is a map of texts, which only weave-npc interprets. Source: docs/protocol/extensions.md, "Owners".
+A host's state is a map of texts, which weave-npc interprets. Source: docs/protocol/extensions.md, "Owners".
 """
 
 import json
@@ -91,6 +91,18 @@ class OwnerTable:
         if changes := self.store(update.version.origin, update.content, is_full=not update.base):
             self._changed(update.version.origin, changes)
 
+    def remove_signature(self, host: PeerName) -> Rows:
+        """Cut a host's header, its row with the empty key, to three fields. Returns what has changed."""
+        fields = self.full_state(host).get("", "").split(" ")
+        return self.store(host, {"": " ".join(fields[:3])}, is_full=False) if fields[3:] else {}
+
+    def notice_ignored(self, update: Update[Rows]) -> None:
+        """Distrust a copy that keeps out a newer update, as one with a forged number would forever."""
+        host = update.version.origin
+        is_older = _read_version(self.full_state(host)) < _read_version(update.content)
+        if is_older and (changes := self.remove_signature(host)):
+            self._changed(host, changes)
+
     def full_state(self, origin: PeerName) -> Rows:
         return self._hosts.get(origin, {})
 
@@ -100,6 +112,14 @@ class OwnerTable:
     def drop(self, origin: PeerName) -> None:
         self._size -= self._sizes.pop(origin)
         self._changed(origin, dict.fromkeys(self._hosts.pop(origin), ""))
+
+
+def _read_version(rows: Rows) -> int:
+    """Return the third field of the header, or 0."""
+    try:
+        return int(rows.get("", "").split(" ")[2])
+    except (IndexError, ValueError):
+        return 0
 
 
 def _measure_row(key: str, text: str) -> int:

@@ -341,6 +341,8 @@ class ClusterWatch(Component):
                 problem.clear()
             # A watch that stalls silently has no error.
             await self._check_pod_watch()
+            has_stopped = self._controller.cleared or problems.COMMIT_REFUSED.group in self._controller.degraded
+            await self.publisher.set_outdated(has_stopped or self.measure_pod_lag() > TIMING.outdated_after)
             overdue = self._controller.catch_up.describe_overdue_pods(time.monotonic())
             Problem(problems.PODS_UNCONFIRMED, self._log).set_error(overdue)
             await asyncio.sleep(TIMING.api_check_interval)

@@ -75,12 +75,24 @@ class PodWatches:
             self._change_watches({first})
             while self._sparse_above < math.inf:
                 await asyncio.sleep(_INTERVAL_S if controller.synced else _INTERVAL_BEFORE_COMMIT_S)
-                if self.is_sparse is not None:
-                    has_all, is_starting = _ALL in self._counting, not controller.synced
+                if self.main.error:
+                    choice.restart_delays()
+                elif self.is_sparse is not None:
                     choice.update(
-                        time.monotonic(), is_sparse=self.is_sparse(), has_all=has_all, is_starting=is_starting
+                        time.monotonic(),
+                        is_sparse=self.is_sparse(),
+                        has_all=_ALL in self._counting,
+                        is_starting=not controller.synced,
+                        differing=list(filter(self._contradicts_descriptions, choice.nodes & self._counting)),
                     )
                     self._follow_choice(choice, tasks)
+
+    def _contradicts_descriptions(self, node: str) -> bool:
+        """Whether the watch has shown a deletion or a label that the node has not described yet."""
+        watched = self._watches[node].objects
+        described = self._controller.model.publications.get_descriptions(node).values()
+        pairs = ((pod, watched.get(pod.key)) for pod in described if not pod.is_lingering)
+        return any(seen is None or (seen.uid, seen.labels) != (pod.uid, pod.labels) for pod, seen in pairs)
 
     async def await_all_nodes(self) -> None:
         """Delay the first commit until each node's pods are known. Their connections would be ended otherwise."""

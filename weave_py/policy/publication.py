@@ -38,8 +38,8 @@ from enum import Enum, auto
 from typing import NamedTuple, Protocol
 
 from weave_py.policy.model.cluster import Model
-from weave_py.policy.model.objects import Carrier, Node, PodKey, make_lingering_key
-from weave_py.policy.model.publications import Descriptions, Pods, Publication
+from weave_py.policy.model.objects import Carrier, Describer, Node, PodKey, make_lingering_key
+from weave_py.policy.model.publications import Descriptions, Pods, Publication, Sign
 from weave_py.policy.timing import TIMING
 
 # An address, and a key of its pod that stays the same when the pod begins to linger.
@@ -57,7 +57,7 @@ class Annotation(NamedTuple):
 
     carrier: Carrier
     pods: Pods | None  # None if it lists none
-    describer: int | None = None  # as in `Node`
+    describer: Describer | None = None
 
 
 class ClusterView(Protocol):
@@ -83,6 +83,8 @@ class PublicationState:
         self._released: dict[_Holding, float] = {}
         # Our router's name in the mesh; 0 until it has told us.
         self.peer = 0
+        # The public key of this process in hex, while it describes its pods.
+        self.public_key = ""
         self._is_connected = False
         self._router_due_at = now + TIMING.router_absent_after
         self._mesh_settles_at = now + TIMING.mesh_settles_after
@@ -104,14 +106,15 @@ class PublicationState:
 
     # --- events ---
 
-    def on_commit(self, pods: Pods, now: float, described: Descriptions | None = None) -> None:
-        """Take the pods whose rules are now in force, and in a large cluster their descriptions."""
+    def on_commit(
+        self, pods: Pods, now: float, described: Descriptions | None = None, sign: Sign | None = None
+    ) -> None:
+        """Take the pods whose rules are now in force, their descriptions, and `sign` if those are current."""
         node, own = self._cluster.own_node, self.own
         if node is None:
             return
-        total = None if described is None else len(described)
-        new = Publication(node.name, node.boot_id, own.version, pods, described or {}, total)
-        if new == own:
+        new = Publication(node.name, node.boot_id, own.version, pods, described or {})
+        if new == own._replace(signature="") and bool(sign) == bool(own.signature):
             return
         before, after = _list_holdings(own.pods), _list_holdings(pods)
         self._released = {holding: at for holding, at in self._released.items() if now - at < TIMING.linger_limit}
@@ -121,6 +124,8 @@ class PublicationState:
             self._unsettle_mesh(now)
         # A version is the time since the boot in nanoseconds, so the next process continues our versions.
         self.own = new._replace(version=max(int(now * 1e9), own.version + 1))
+        if sign:
+            self.own = self.own.add_signature(sign)
 
     def on_router_connected(self, now: float) -> None:
         self._is_connected = True
@@ -140,7 +145,7 @@ class PublicationState:
         self._annotation = annotation
 
     def _do_all_describe(self) -> bool:
-        return self.own.total is not None and not self._cluster.model.publications.undescribing_nodes
+        return bool(self.public_key) and not self._cluster.model.publications.undescribing_nodes
 
     def _restart_delivery(self, now: float) -> None:
         self._sent = self._delivered = Publication()
@@ -168,7 +173,8 @@ class PublicationState:
         if node is not self._observed:
             self._observed, self._annotation = node, Annotation(node.carrier, node.pod_addresses, node.describer)
         carrier = Carrier.ANNOTATION if self.get_router_state(now) is RouterState.WITHOUT else Carrier.MESH
-        describer = None if self.own.total is None else self.peer or node.describer or 0
+        peer = self.peer or (node.describer.peer if node.describer else 0)
+        describer = Describer(peer, self.public_key) if self.public_key else None
         planned = Annotation(carrier, self.own.pods if self._must_list_pods() else None, describer)
         return None if _covers(self._annotation, planned) else planned
 

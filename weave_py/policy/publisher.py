@@ -5,15 +5,18 @@ import contextlib
 import json
 import logging
 import math
+import os
 import time
 from collections.abc import Collection
+from functools import cached_property
+from typing import TYPE_CHECKING
 
 from linux.nft.wire import NftError
 from mesh.base.timers import Backoff
 from weave_py.policy import problems
 from weave_py.policy.controller import Controller
 from weave_py.policy.model.descriptions import describe_pod
-from weave_py.policy.model.objects import PodKey, format_pod_addresses_annotation
+from weave_py.policy.model.objects import Pod, PodKey, format_pod_addresses_annotation
 from weave_py.policy.model.pods import DirtyKeys
 from weave_py.policy.model.publications import Descriptions
 from weave_py.policy.publication import PublicationState
@@ -24,6 +27,9 @@ from weave_py.shared.kube_api.resource import NODES, POD_ADDRESSES
 from weave_py.shared.runtime.finding import abbreviate_names
 from weave_py.shared.runtime.problems import Problem
 from weave_py.shared.runtime.waiting import wait_for_event
+
+if TYPE_CHECKING:
+    from mesh.session.signatures import PrivateKey
 
 # Changes of the pods' addresses within this time share a write to the Node, which follows the response to ADD.
 _PUBLICATION_WINDOW_S = 0.05
@@ -41,6 +47,8 @@ class AddressPublisher:
     ) -> None:
         self.is_mesh_sparse = False
         self._sparse_above = sparse_above
+        # Whether the watch of this node's pods, or the commits, have stopped.
+        self._is_outdated = False
         # The pods of this node and their descriptions. Both are None in a small cluster, and the latter after a change.
         self._local_pods: set[PodKey] | None = None
         self._described: Descriptions | None = None
@@ -65,14 +73,35 @@ class AddressPublisher:
         return pod is not None and pod.node == self._controller.node
 
     def _describe_pods(self) -> Descriptions | None:
-        model, entries = self._controller.model, self._controller.pod_addresses
+        model = self._controller.model
         if not model.publications.is_large(self._sparse_above):
             self._local_pods = self._described = None
         elif self._described is None:
             self._local_pods = set(filter(self._is_local, model.pods if self._local_pods is None else self._local_pods))
-            pods = (describe_pod(model.pods[key], entries.get(key)) for key in self._local_pods)
+            pods = (self._describe_pod(model.pods[key]) for key in self._local_pods)
             self._described = {pod.key: pod for pod in pods if pod}
         return self._described
+
+    def _describe_pod(self, pod: Pod) -> Pod | None:
+        try:
+            return describe_pod(pod, self._controller.pod_addresses.get(pod.key))
+        except ValueError as error:
+            # Were this node to fall silent instead, any tenant could make all nodes watch all pods.
+            self._log.warning("no selector on other nodes matches the pod %s: %s; remove some", pod, error)
+            return None
+
+    @cached_property
+    def _key(self) -> "PrivateKey":
+        from mesh.session.signatures import PrivateKey  # late, since a small cluster does not need PyNaCl
+
+        return PrivateKey(os.urandom(32))
+
+    async def set_outdated(self, is_outdated: bool) -> None:
+        """Withdraw the signature of the descriptions, or restore it. Other nodes ask the API server meanwhile."""
+        if is_outdated != self._is_outdated:
+            self._is_outdated = is_outdated
+            if self._state.public_key:
+                await self._follow_commit()
 
     async def await_other_nodes(self) -> None:
         """Delay the first commit until other nodes have published their pods.
@@ -94,7 +123,10 @@ class AddressPublisher:
     async def _follow_commit(self) -> None:
         now = time.monotonic()
         deadline = self._state.find_deadline(now)
-        self._state.on_commit(self._controller.pod_addresses, now, self._describe_pods())
+        described = self._describe_pods()
+        self._state.public_key = "" if described is None else self._key.public.hex()
+        sign = None if described is None or self._is_outdated else self._key.sign
+        self._state.on_commit(self._controller.pod_addresses, now, described, sign)
         self._send_changes()
         if self._state.plan_write(now) is not None or self._state.find_deadline(now) != deadline:
             self._check_due.set()

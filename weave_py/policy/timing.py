@@ -30,6 +30,8 @@ class Timing(NamedTuple):
     # By this time after a router has left or started, its node has either announced that or got the mesh's
     # publications.
     mesh_settles_after: float = 15.0
+    # A node's descriptions of its pods are outdated once their watch has been interrupted for this long.
+    outdated_after: float = 10.0
     # A large cluster's watch of all pods ends after it has been needless for this long. It resumes after too many
     # nodes have been silent for this long, by which time Kubernetes has marked those that have failed.
     full_watch_delay: float = 60.0

@@ -2,13 +2,14 @@
 
 A small cluster's nodes watch all pods. In a large one that would overload the API server, so each node watches its own,
 and learns the others from their nodes' descriptions (`weave_py.policy.model.publications`). A node that is silent for
-`TIMING.mesh_settles_after` gets a watch of its own. The watch of all pods resumes
+`TIMING.mesh_settles_after` gets a watch of its own, until its descriptions agree with that.
+The watch of all pods resumes
 
     if                                                   after
     the cluster is no longer large                       no time
     our router is absent, or its mesh is not sparse      `TIMING.mesh_settles_after`
     a ready node does not describe its pods, as 0.4.0    a random delay, during which that node has its own watch
-    more nodes need a watch than may have one            `TIMING.full_watch_delay` and the random delay
+    more nodes need a watch than may have one            `TIMING.full_watch_delay` and that delay; none at the start
 
 and it ends when none of that has held for `TIMING.full_watch_delay`. `weave_py.policy.pod_watches` does the I/O.
 """
@@ -47,15 +48,24 @@ class WatchChoice:
         """Return the other nodes whose pods are not known without a watch, or which are to have one."""
         return self._select_urgent(self._publications.silent_nodes - self._own) | self.nodes
 
-    def update(self, now: float, *, is_sparse: bool, has_all: bool, is_starting: bool) -> None:
-        """Decide again. `has_all`: the watch of all pods counts. `is_starting`: the first commit is still to come."""
+    def restart_delays(self) -> None:
+        """Note that the API server is unreachable. All nodes are then silent, and must not list all pods afterwards."""
+        self._silent_since, self._causes = {}, {}
+
+    def update(
+        self, now: float, *, is_sparse: bool, has_all: bool, is_starting: bool, differing: Iterable[str] = ()
+    ) -> None:
+        """Decide again. `has_all`: the watch of all pods counts. `is_starting`: the first commit is still to come.
+
+        The descriptions of the `differing` nodes contradict their watches.
+        """
         publications = self._publications
         if not publications.is_large(self._sparse_above):
             self.wants_all, self._causes = True, {}
             return
         silent, older = publications.silent_nodes - self._own, publications.undescribing_nodes - self._own
         self._silent_since = {name: self._silent_since.get(name, now) for name in silent}
-        self.nodes &= silent
+        self.nodes &= silent.union(differing)
         due = {
             name
             for name, since in self._silent_since.items()
@@ -71,7 +81,7 @@ class WatchChoice:
         else:
             delays = {} if is_sparse else {"not sparse": TIMING.mesh_settles_after}
             delays |= {"older": 0.0 if lacks_watches else spread} if older else {}
-            delays |= {"silent": TIMING.full_watch_delay + spread} if lacks_watches else {}
+            delays |= {"silent": 0.0 if is_starting else TIMING.full_watch_delay + spread} if lacks_watches else {}
         self._causes = {cause: self._causes.get(cause, now) for cause in delays}
         if any(now - self._causes[cause] >= delay for cause, delay in delays.items()):
             self.wants_all, self._causes = not self.wants_all, {}

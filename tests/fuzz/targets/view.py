@@ -1,7 +1,9 @@
 """Fuzz targets for the replicated tables: the mesh monitor, the bindings and the owners."""
 
+import contextlib
 import json
 import zlib
+from hashlib import blake2b
 
 from mesh.base.names import PeerName
 from mesh.gossip.replication import RepairRequest, Update, Updates, Version, VersionDigest
@@ -12,7 +14,8 @@ from mesh.topology.links import ListedLink
 from mesh.topology.peers import PeerEntry
 from tests.fuzz.target import Target
 from weave_py.policy.model.cluster import Model
-from weave_py.policy.model.objects import Node
+from weave_py.policy.model.descriptions import parse_template
+from weave_py.policy.model.objects import Describer, Node
 from weave_py.router.monitor import journal, paths, search, text, wire
 from weave_py.router.monitor.codec import MonitorCodec
 from weave_py.router.monitor.diagnosis import diagnose_mesh
@@ -68,13 +71,20 @@ def _merge_event_reply(data: bytes) -> None:
 def _apply_owners(data: bytes) -> None:
     model = Model()
     model.set_watched_nodes(frozenset(), {})
-    model.put_node(Node("n1", {}, frozenset(), frozenset(), "boot", describer=_VERSION.origin))
+    model.put_node(Node("n1", {}, frozenset(), frozenset(), "boot", describer=Describer(_VERSION.origin, "00" * 32)))
     table, message = OwnerTable(model.apply_publication), OwnerCodec().decode(PeerName(2), data)
     for update in message.updates if isinstance(message, Updates) else ():
         update.version.pack()
         table.apply(update)
     for host in list(table.hosts):
         table.drop(host)
+
+
+def _parse_template(data: bytes) -> None:
+    """Mutated rows would not get past the check of their digest."""
+    text = data.decode("ascii", "ignore")
+    with contextlib.suppress(ValueError):
+        parse_template("#" + blake2b(text.encode(), digest_size=12).hexdigest(), text)
 
 
 def _apply_bindings(data: bytes) -> None:
@@ -106,13 +116,18 @@ _BINDINGS = [
     BindingCodec().encode(RepairRequest([_VERSION])),
     BindingCodec().encode(Updates([Update(_VERSION, 0, {bytes(4): b"\2" * 6, bytes(16): bytes(6)})])),
 ]
-_DESCRIBED = {"": "n1 boot 1 1", "#1": '[{"a":"b"},[["p",6,1]],[1],[[6,1,1,"::1"]],[1],0,0]', "a/b": "u - ::1 1 2"}
+_DESCRIBED = {
+    "": "n1 boot 1 00",
+    "#4435c4d392454a3a13b4bee5": '[{"a":"b"},[["p",6,1]],[1],[[6,1,1,"::1"]],[1],0,0]',
+    "a/b": "u - ::1 4435c4d392454a3a13b4bee5 ",
+}
 _OWNERS = [
     OwnerCodec().encode(Updates([Update(_VERSION, 0, rows)]))
     for rows in ({"": "n1 boot 1", "a/b": "uid 10.32.0.1,fd00::1 "}, _DESCRIBED)
 ]
 
 TARGETS = {
+    "template": Target(_parse_template, seeds=[_DESCRIBED["#4435c4d392454a3a13b4bee5"].encode()]),
     "view": Target(_apply_monitor_update, seeds=_VIEWS),
     "answer": Target(_merge_event_reply, seeds=[b'[[1.5,"link","00:00:00:00:00:01","up","",""]]']),
     "bindings": Target(_apply_bindings, seeds=_BINDINGS),

@@ -1,6 +1,5 @@
 """What a node of a large cluster knows of other nodes' pods, and what another node can make it believe."""
 
-import json
 from dataclasses import replace
 from ipaddress import ip_address
 from random import Random
@@ -8,8 +7,10 @@ from random import Random
 import pytest
 
 from mesh.base.names import PeerName
-from mesh.gossip.replication import Update, Version
-from mesh.overlay.owners import OwnerTable
+from mesh.gossip.replication import Replica, Update, Updates, Version
+from mesh.overlay.owners import OwnerCodec, OwnerTable
+from mesh.session.signatures import PrivateKey
+from tests.mesh.sim import Network
 from tests.weave_py.policy.models import apply_object
 from tests.weave_py.policy.test_model import publish
 from weave_py.policy.compiler.planner import Planner
@@ -17,6 +18,7 @@ from weave_py.policy.model.cluster import Model
 from weave_py.policy.model.descriptions import MAX_DESCRIPTIONS, describe_pod
 from weave_py.policy.model.objects import (
     Carrier,
+    Describer,
     PodAddresses,
     format_pod_addresses_annotation,
     make_lingering_key,
@@ -26,13 +28,15 @@ from weave_py.policy.model.publications import Publication
 
 OWN = frozenset({"n1"})
 DB = "shop", "db"
+NOW, LATER = "2026-01-01T00:00:00Z", "2099-01-01T00:00:00Z"
+KEYS = {node: PrivateKey(bytes((node,)) * 32) for node in range(1, 5)}
 
 
 def pack(host):
     return ip_address(f"10.32.0.{host}").packed
 
 
-def make_pod(name, node, host, app="web", uid="", created="2026", **spec):
+def make_pod(name, node, host, app="web", uid="", created=NOW, **spec):
     metadata = {"namespace": "shop", "name": name, "uid": uid or f"{name}-{node}", "labels": {"app": app}}
     spec = {"nodeName": f"n{node}", "containers": [{"ports": [{"name": "http", "containerPort": 80}]}], **spec}
     status = {"podIP": f"10.32.0.{host}"}
@@ -40,7 +44,14 @@ def make_pod(name, node, host, app="web", uid="", created="2026", **spec):
 
 
 def annotate(model, node, pods=None, version=0):
-    publish(model, format_pod_addresses_annotation(pods, "now", Carrier.MESH, version, node), f"n{node}")
+    describer = Describer(node, KEYS[node].public.hex())
+    publish(model, format_pod_addresses_annotation(pods, "now", Carrier.MESH, version, describer), f"n{node}")
+
+
+def make_publication(node, version, *pods, signer=0):
+    entries = {pod.key: PodAddresses(pod.uid, pod.addresses) for pod in pods if not pod.host_network}
+    described = {pod.key: describe_pod(pod, entries.get(pod.key)) for pod in pods}
+    return Publication(f"n{node}", "now", version, entries, described).add_signature(KEYS[signer or node].sign)
 
 
 class Receiver:
@@ -55,10 +66,8 @@ class Receiver:
             annotate(self.model, node)
 
     def receive(self, node, *pods, peer=0, edit=lambda rows: rows):
-        entries = {pod.key: PodAddresses(pod.uid, pod.addresses) for pod in pods if not pod.host_network}
-        described = {pod.key: describe_pod(pod, entries.get(pod.key)) for pod in pods}
         previous = self.sent.get(peer := peer or node, Publication())
-        new = self.sent[peer] = Publication(f"n{node}", "now", previous.version + 1, entries, described, len(pods))
+        new = self.sent[peer] = make_publication(node, previous.version + 1, *pods)
         return self.receive_rows(peer, edit(new.encode_changes(previous)))
 
     def receive_rows(self, peer, rows):
@@ -77,9 +86,9 @@ def test_replicas_share_a_template_on_the_wire_and_in_memory():
     node, first, second = Receiver(), make_pod("a", 2, 1), make_pod("b", 2, 2)
     template = "#e2b66c2a06d15bdcb5c9fb4a"
     assert node.receive(2, first) == {
-        "": "n2 now 1 1",
+        "": f"n2 now 1 {make_publication(2, 1, first).signature}",
         template: '[{"app":"web"},[["http",6,80]],[80],[],[],false,false]',
-        "shop/a": f"a-2 10.32.0.1  {template[1:]} 2026",
+        "shop/a": f"a-2 10.32.0.1  {template[1:]} {NOW}",
     }
     node.model.take_dirty()
     assert node.receive(2, first, second).keys() == {"", "shop/b"}
@@ -87,7 +96,12 @@ def test_replicas_share_a_template_on_the_wire_and_in_memory():
     node.receive(3, make_pod("c", 3, 3))
     assert len({id(pod.labels) for pod in node.model.pods.values()}) == 1
     assert node.table.full_state(2)[template] is node.table.full_state(3)[template]
-    assert node.receive(2) == {"": "n2 now 3 0", template: "", "shop/a": "", "shop/b": ""}
+    assert node.receive(2) == {
+        "": f"n2 now 3 {make_publication(2, 3).signature}",
+        template: "",
+        "shop/a": "",
+        "shop/b": "",
+    }
 
 
 def test_description_has_what_explain_and_learn_read_of_a_pod():
@@ -101,9 +115,11 @@ def test_description_has_what_explain_and_learn_read_of_a_pod():
 
 
 def test_address_in_a_status_yields_to_that_of_a_sandbox():
-    node, stale = Receiver(), make_pod("stale", 2, 1, "stale", created="2027")
+    node, stale = Receiver(), make_pod("stale", 2, 1, "stale", created=LATER)
     described = {stale.key: describe_pod(stale, None)}
-    node.receive_rows(2, Publication("n2", "now", 1, {}, described, 1).encode_changes(Publication()))
+    node.receive_rows(
+        2, Publication("n2", "now", 1, {}, described).add_signature(KEYS[2].sign).encode_changes(Publication())
+    )
     assert node.identify(1) == ("n2", "stale")
     node.receive(3, make_pod("db", 3, 1))
     assert node.identify(1) == ("n3", "web")
@@ -174,7 +190,7 @@ def test_described_pod_lingers_no_longer_than_a_watched_one():
 @pytest.mark.parametrize("is_first", [False, True])
 def test_description_with_the_name_uid_and_address_of_a_local_pod_changes_nothing_for_it(is_first):
     node, local = Receiver(), make_pod("db", 1, 1, "db", uid="u")
-    claim = make_pod("db", 2, 1, uid="u", created="2099")
+    claim = make_pod("db", 2, 1, uid="u", created=LATER)
     claims = claim, replace(claim, key=make_lingering_key(DB, "u"))
     if is_first:
         node.receive(2, *claims)
@@ -192,7 +208,7 @@ def test_description_with_the_name_uid_and_address_of_a_local_pod_changes_nothin
 def test_pod_with_the_name_of_another_nodes_pod_waits_for_that_name():
     node = Receiver()
     node.receive(2, make_pod("db", 2, 1, "old"))
-    node.receive(3, make_pod("db", 3, 2, "new", uid="db-2", created="2099"))
+    node.receive(3, make_pod("db", 3, 2, "new", uid="db-2", created=LATER))
     assert (node.identify(1), node.identify(2), node.model.pods[DB].node) == (("n2", "old"), ("n3", "new"), "n2")
     node.receive(2)
     node.model.expire_remote_pods(0, 300, 10)
@@ -213,30 +229,76 @@ def test_only_the_peer_that_a_node_names_describes_its_pods():
 
 
 @pytest.mark.parametrize(
-    ("old", "new"),
+    "fields",
     [
-        ('"app"', '"(unidentified)"'),
-        ('"db"', '"\\u001b[2J"'),
-        ('"db"', "7"),
-        ('"db"', json.dumps("x" * 9000)),
-        ("6,80", "6,65536"),
-        ("6,80", "6,80.0"),
-        ("6,80", "1,80"),
-        ('{"app":"db"}', "[]"),
-        ("shop/db", "shop/db@n3"),
-        ("10.32.0.2", "10.32.0"),
-        (" 2026", " soon"),
+        {"labels": {"(unidentified)": ""}},
+        {"labels": {"app": "\x1b[2J"}},
+        {"labels": {"app": 7}},
+        {"labels": []},
+        {"tcp_ports": (65536,)},
+        {"tcp_ports": (80.0,)},
+        {"key": ("shop", "db@n3")},
+        {"created": "Z"},
+        {"uid": "\x1b"},
     ],
 )
-def test_node_whose_description_no_pod_could_have_is_silent(old, new):
+def test_node_that_signs_a_description_which_no_pod_could_have_is_silent(fields):
     node, first = Receiver(), make_pod("first", 2, 1)
     node.receive(2, first)
+    node.receive(2, first, replace(make_pod("db", 2, 2), **fields))
+    assert (node.is_silent(2), node.identify(1), node.identify(2)) == (True, ("n2", "web"), None)
+
+
+@pytest.mark.parametrize("change", ["address", "template", "omission", "version"])
+def test_rows_that_differ_from_the_signed_ones_do_not_count(change):
+    node, first = Receiver(), make_pod("first", 2, 1)
+    node.receive(2, first)
+    old, new = {"address": (".0.2", ".0.3"), "template": ('"db"', '"admin"'), "version": ("now 2", "now 9")}.get(
+        change, ("db-2", "")
+    )
 
     def edit(rows):
-        return {key.replace(old, new): text.replace(old, new) for key, text in rows.items()}
+        return {key: "" if old in text and not new else text.replace(old, new) for key, text in rows.items()}
 
     node.receive(2, first, make_pod("db", 2, 2, "db"), edit=edit)
-    assert (node.is_silent(2), node.identify(1), node.identify(2)) == (True, ("n2", "web"), None)
+    assert node.is_silent(2) and list(node.model.pods) == [first.key]
+
+
+@pytest.mark.parametrize("copy", ["relabelled", "earlier", "present"])
+def test_copy_that_another_peer_sends_in_the_name_of_a_node_neither_relabels_nor_freezes_its_pods(copy):
+    network, node = Network(1), Receiver()
+    tables = {1: node.table, 2: OwnerTable(lambda *_: None), 3: OwnerTable(lambda *_: None)}
+    replicas = {}
+    for number, table in tables.items():
+        opener = network.add(number).router.open_channel
+        replicas[number] = Replica("owners", opener, OwnerCodec(), table, on_ignored=table.notice_ignored)
+        network.nodes[number].connect([network.nodes[other] for other in range(1, number)])
+    network.clock.run(20)
+
+    def encode(version, app, signer=0):
+        return make_publication(2, version, make_pod("db", 2, 1, app), signer=signer).encode_changes(Publication())
+
+    def publish_label(version, app):
+        replicas[2].publish(tables[2].store(PeerName(2), encode(version, app), is_full=True))
+        network.clock.run(2)
+
+    publish_label(2, "guest")
+    rows = {"relabelled": encode(3, "admin", 3), "earlier": encode(1, "admin"), "present": encode(2, "guest")}[copy]
+    update = Update(replicas[2].version._replace(number=1 << 31), 0, rows)
+    replicas[3].channel.unicast(PeerName(1), OwnerCodec().encode(Updates([update])))
+    network.clock.run(2)
+    assert (node.identify(1), node.is_silent(2)) == (("n2", "guest"), copy != "present")
+    publish_label(4, "none")
+    assert node.is_silent(2)
+
+
+def test_oversized_pod_is_described_without_the_ports_that_no_rule_needs_or_not_at_all():
+    ports = [{"protocol": "UDP", "containerPort": port, "hostPort": port} for port in range(10000, 11000)]
+    node = Receiver()
+    node.receive(2, make_pod("db", 2, 1, containers=[{"ports": ports}]))
+    assert (node.is_silent(2), node.identify(1)) == (False, ("n2", "web"))
+    with pytest.raises(ValueError, match="exceed 8192 bytes"):
+        describe_pod(make_pod("db", 2, 1, "x" * 9000), None)
 
 
 def test_node_with_too_many_pods_is_silent():

@@ -1,6 +1,8 @@
 """Routers and weave-npc on three nodes, in a cluster that counts as large from four Nodes, until it has two."""
 
 import contextlib
+import os
+import signal
 import socket
 from collections.abc import Iterator
 from pathlib import Path
@@ -191,6 +193,34 @@ def test_node_without_weave_npc_has_its_pods_read_from_the_api_server(place: Lar
     with place.expect_no_change():
         place.daemons[2].start()
         place.await_watches()
+
+
+def test_descriptions_of_a_cleared_or_lagging_node_do_not_override_the_api_server(place: LargeCluster) -> None:
+    place.grow()
+    place.await_watches()
+    cleared, lagging = place.start_client("web2", 2), place.start_client("web3", 3)
+    place.daemons[2].ask({"ask": "clear"})
+    place.put_pod("shop/web2", 2, app="other")
+    place.await_result(cleared, place.db, False)
+
+    def set_ready(status: str) -> None:
+        node = place.server.objects.get("nodes", "n3")
+        place.server.objects.put("nodes", {**node, "status": {"conditions": [{"type": "Ready", "status": status}]}})
+
+    os.kill(place.daemons[3].pid, signal.SIGSTOP)
+    try:
+        set_ready("False")
+        place.put_pod("shop/web3", 3, app="other")
+        place.await_result(lagging, place.db, False)
+        set_ready("True")
+        # The end of this watch shows that n1 has decided again since.
+        place.server.objects.remove("nodes", "n4")
+        status = place.daemons[1].status
+        wait_until("n4 has no watch", lambda: "n4" not in status()["watchedNodes"], TIMEOUT_S)
+        assert "n3" in status()["watchedNodes"] and place.probe(lagging, place.db.addresses, False)
+    finally:
+        os.kill(place.daemons[3].pid, signal.SIGCONT)
+    wait_until("n3 has no watch", lambda: status()["watchedNodes"] == ["n1", "n2"], TIMEOUT_S)
 
 
 def test_node_of_the_latest_release_resumes_the_watch_of_all_pods(place: LargeCluster) -> None:

@@ -228,13 +228,13 @@ async def test_first_commit_awaits_other_nodes_only_to_protect_a_previous_table(
     waiting.cancel()
 
 
-@pytest.mark.parametrize("other", [WITHOUT_ROUTER, '{"boot":"now","mesh":false,"describer":2}'])
+@pytest.mark.parametrize("other", [WITHOUT_ROUTER, '{"boot":"now","mesh":false,"describer":[2,"k"]}'])
 def test_absent_router_causes_no_write_once_all_nodes_describe_their_pods(other):
     state = connect_router(cluster := make_cluster())
-    state.peer = 1
-    publish(cluster.model, '{"boot":"now","mesh":true,"describer":1}')
+    state.peer, state.public_key = 1, "k"
+    publish(cluster.model, '{"boot":"now","mesh":true,"describer":[1,"k"]}')
     publish(cluster.model, other, "n2")
     state.on_commit(give_to("b"), SETTLED, {})
     state.on_peer_left(SETTLED)
     state.take_changes(SETTLED)
-    assert state.plan_write(SETTLED) == (Carrier.MESH, give_to("b") if other == WITHOUT_ROUTER else None, 1)
+    assert state.plan_write(SETTLED) == (Carrier.MESH, give_to("b") if other == WITHOUT_ROUTER else None, (1, "k"))

@@ -4,13 +4,15 @@ from random import Random
 
 import pytest
 
-from weave_py.policy.model.objects import Carrier, Node
-from weave_py.policy.model.publications import Publications
+from mesh.session.signatures import PrivateKey
+from weave_py.policy.model.objects import Carrier, Describer, Node
+from weave_py.policy.model.publications import Publication, Publications
 from weave_py.policy.timing import TIMING
 from weave_py.policy.watch_choice import MAX_NODE_WATCHES, WatchChoice
 
 SETTLED, DELAY = TIMING.mesh_settles_after, TIMING.full_watch_delay
 SIZE = 300
+KEY = PrivateKey(bytes(32))
 SPREAD = Random(1).random() * TIMING.full_watch_spread * SIZE
 
 
@@ -28,11 +30,13 @@ class Cluster:
         self.choice = WatchChoice(self.publications, "n1", 256, Random(1))
 
     def put_node(self, number, **fields):
-        fields = {"carrier": Carrier.MESH, "describer": number, **fields}
+        fields = {"carrier": Carrier.MESH, "describer": Describer(number, KEY.public.hex()), **fields}
         self.publications.put_node(Node(f"n{number}", {}, frozenset(), frozenset(), "boot", **fields))
 
-    def describe(self, number, count="0"):
-        self.publications.apply_changes(number, {"": f"n{number} boot 1 {count}".strip()})
+    def describe(self, number, is_signed=True):
+        sent = Publication(f"n{number}", "boot", 1)
+        sent = sent.add_signature(KEY.sign) if is_signed else sent
+        self.publications.apply_changes(number, sent.encode_changes(Publication()))
 
     def choose(self, *times, **state):
         for now in times:
@@ -42,6 +46,9 @@ class Cluster:
 
 def test_cluster_is_large_above_256_nodes_until_192():
     assert [Cluster(size, describer=None).publications.is_large(256) for size in (256, 257)] == [False, True]
+    cluster = Cluster(200, describer=None)
+    cluster.put_node(2)
+    assert not cluster.publications.is_large(256)
     cluster = Cluster(193)
     assert cluster.choose(0) == set()
     cluster.publications.delete_node("n2")
@@ -50,10 +57,19 @@ def test_cluster_is_large_above_256_nodes_until_192():
 
 def test_silent_node_is_watched_unless_it_only_restarts():
     cluster = Cluster()
-    cluster.describe(2, "")
+    cluster.describe(2, is_signed=False)
     assert cluster.choose(0, SETTLED - 1) == set() and cluster.choose(SETTLED) == {"n2"}
     cluster.describe(2)
-    assert cluster.choose(SETTLED) == set()
+    assert cluster.choose(SETTLED, differing=["n2"]) == {"n2"} and cluster.choose(SETTLED) == set()
+
+
+def test_many_silent_nodes_resume_the_watch_of_all_pods_sooner_at_the_start_and_later_after_an_outage():
+    cluster = Cluster()
+    cluster.publications.forget_peers()
+    assert cluster.choose(0, SETTLED) == set()
+    cluster.choice.restart_delays()
+    assert cluster.choose(1000, 1000 + SETTLED) == set()
+    assert cluster.choose(1000 + SETTLED, is_starting=True) is None
 
 
 def test_older_node_is_watched_at_once_and_all_pods_after_a_random_delay():
@@ -63,7 +79,7 @@ def test_older_node_is_watched_at_once_and_all_pods_after_a_random_delay():
     cluster.restart()
     assert cluster.choose(100, 100 + DELAY, has_all=True) is None
     cluster.put_node(2)
-    cluster.describe(3, "")
+    cluster.describe(3, is_signed=False)
     assert cluster.choose(200, 199 + DELAY, has_all=True) is None
     assert cluster.choose(200 + DELAY, has_all=True) == {"n3"}
 

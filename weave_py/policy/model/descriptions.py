@@ -1,8 +1,8 @@
 """Encodes and parses a node's *description* of a pod: what the nodes of a large cluster learn instead of its Pod.
 
 A description is a `Pod` with only the fields that other nodes use. What the replicas of a workload have in common is
-a *template*, which is sent once for each node, and kept once in memory. A parsed description has only values that the
-API server would accept in a Pod. Source: docs/protocol/extensions.md, "Owners".
+a *template*, which is sent once for each node, and kept once in memory. The parser refuses characters and ports that no
+Pod can have. Source: docs/protocol/extensions.md, "Owners".
 """
 
 import json
@@ -23,13 +23,13 @@ from weave_py.policy.model.traffic import ALL_PORTS, Protocol
 TEMPLATE_MARK = "#"
 # This replaces the addresses in the row of a pod that has only a status. 0.4.0 ignores such a row.
 NO_SANDBOX = "-"
-# These limit the indexes that one node can fill. The pods of a node that exceeds them are read from the API server.
+# These limit the indexes that one node can fill.
 MAX_DESCRIPTIONS, _MAX_TEMPLATE_BYTES = 1024, 8192
 # No tenant can find labels whose template has the key of another pod's.
 _DIGEST_BYTES = 12
 _LABEL_TEXT = re.compile(r"[A-Za-z0-9._/-]*")
 _POD_KEY = re.compile(r"[a-z0-9-]{1,63}/[a-z0-9.-]{1,253}(~[A-Za-z0-9._-]*)?")
-_TIMESTAMP = re.compile(r"[0-9TZ:-]{0,20}")
+_TIMESTAMP = re.compile(r"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ)?")
 
 
 @dataclass(frozen=True, slots=True, weakref_slot=True)
@@ -43,14 +43,22 @@ _templates: WeakValueDictionary[str, Template] = WeakValueDictionary()
 
 
 def describe_pod(pod: Pod, entry: PodAddresses | None) -> Pod | None:
-    """Return the description of a local pod; None if it has no address. `entry` is missing without a CNI ADD."""
+    """Return the description of a local pod; None if it has no address. `entry` is missing without a CNI ADD.
+
+    Raises ValueError if its labels and named ports exceed a template.
+    """
     addresses = pod.addresses if entry is None else entry.addresses
     if pod.finished or not addresses:
         return None
     probes = tuple(map(_make_probe, sorted(pod.probed_ports)))
-    return replace(
+    whole = replace(
         pod, addresses=addresses, probes=probes, is_terminating=False, lacks_sandbox=entry is None, is_described=True
     )
+    # No rule depends on the other ports.
+    for described in (whole, replace(whole, tcp_ports=(), host_ports=(), probes=())):
+        if len(encode_template(described)[1]) <= _MAX_TEMPLATE_BYTES:
+            return described
+    raise ValueError(f"its labels and named ports exceed {_MAX_TEMPLATE_BYTES} bytes")
 
 
 def encode_template(pod: Pod) -> tuple[str, str]:
@@ -65,11 +73,17 @@ def encode_template(pod: Pod) -> tuple[str, str]:
         pod.is_static,
     )
     text = json.dumps(fields, separators=(",", ":"), sort_keys=True)
-    return TEMPLATE_MARK + blake2b(text.encode(), digest_size=_DIGEST_BYTES).hexdigest(), text
+    return _make_template_key(text), text
 
 
-def parse_template(text: str) -> Template:
-    """Raises ValueError."""
+def _make_template_key(text: str) -> str:
+    return TEMPLATE_MARK + blake2b(text.encode(), digest_size=_DIGEST_BYTES).hexdigest()
+
+
+def parse_template(key: str, text: str) -> Template:
+    """Parse a template's row. Raises ValueError."""
+    if key != _make_template_key(text):
+        raise ValueError("the template does not have this digest")
     if template := _templates.get(text):
         return template
     if len(text) > _MAX_TEMPLATE_BYTES:
@@ -114,6 +128,7 @@ def parse_description(
     template = templates.get(TEMPLATE_MARK + digest)
     if not (template and _POD_KEY.fullmatch("/".join(key)) and _TIMESTAMP.fullmatch(created)):
         raise ValueError("invalid description")
+    _check_text(uid)
     if entry is None:
         if sandbox != NO_SANDBOX:
             raise ValueError("invalid addresses")

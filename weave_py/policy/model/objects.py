@@ -137,6 +137,13 @@ class Carrier(Enum):
     MESH = auto()
 
 
+class Describer(NamedTuple):
+    """Who describes a node's pods in a large cluster."""
+
+    peer: int  # its router; 0 before it has one
+    public_key: str  # that of its weave-npc, in hex
+
+
 @dataclass(frozen=True, slots=True)
 class Node:
     """A node, with the addresses in its status and those on the pods' bridge."""
@@ -156,8 +163,7 @@ class Node:
     carrier: Carrier = Carrier.NONE
     pods_version: int = 0
     is_ready: bool = True
-    # The peer of the mesh that describes its pods; 0 before it has a router, and None if it does not describe them.
-    describer: int | None = None
+    describer: Describer | None = None
     # The addresses that its weave-npc has found besides these. Only the policies for nodes know them.
     other_addresses: frozenset[bytes] = frozenset()
 
@@ -209,7 +215,7 @@ def format_pod_addresses_annotation(
     boot_id: str,
     carrier: Carrier = Carrier.ANNOTATION,
     version: int = 0,
-    describer: int | None = None,
+    describer: Describer | None = None,
 ) -> str:
     """Encode a Node's annotation. Source: docs/protocol/extensions.md, "Owners"."""
     document: dict[str, object] = {"boot": boot_id, "mesh": carrier is Carrier.MESH}
@@ -233,7 +239,7 @@ def parse_addresses(texts: Iterable[object]) -> tuple[bytes, ...]:
 
 def _parse_pod_addresses_annotation(
     text: str, boot_id: str
-) -> tuple[Carrier, int | None, int, dict[PodKey, PodAddresses] | None]:
+) -> tuple[Carrier, Describer | None, int, dict[PodKey, PodAddresses] | None]:
     """Return carrier, describer, version and pods. A malformed annotation, or one of an earlier boot, is ignored."""
     with contextlib.suppress(ValueError, TypeError, KeyError, AttributeError, RecursionError, OverflowError):
         document, pods = json.loads(text), {}
@@ -243,7 +249,8 @@ def _parse_pod_addresses_annotation(
             pods[intern(namespace), name] = PodAddresses(str(uid), parse_addresses(texts), outdated)
         carrier = Carrier.MESH if document.get("mesh") else Carrier.ANNOTATION
         if document["boot"] == boot_id:
-            describer = int(document["describer"]) if "describer" in document else None
+            peer, public_key = document.get("describer") or (0, "")
+            describer = Describer(int(peer), str(public_key)) if public_key else None
             return carrier, describer, int(document.get("version", 0)), pods if "pods" in document else None
     return Carrier.NONE, None, 0, None
 

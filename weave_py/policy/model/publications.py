@@ -2,14 +2,15 @@
 
 A publication outlasts its router's absence, since the pods do. It ends with its Node, or when that node boots.
 
-In a *large* cluster a publication also describes the pods. Descriptions count only if they are complete, and come from
-the peer that the Node names. A node without such descriptions in the mesh keeps its last ones. It is *silent*, as is
-one that is not ready.
+In a *large* cluster a publication also describes the pods. Any member can forge gossip, so descriptions count only
+if the key in the Node's annotation has signed all of them. A node without such descriptions in the mesh keeps its last
+ones. It is *silent*, as is one that is not ready.
 Source: docs/protocol/extensions.md, "Owners".
 """
 
 import contextlib
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
+from hashlib import blake2b
 from sys import intern
 from typing import NamedTuple
 
@@ -26,7 +27,10 @@ from weave_py.policy.model.objects import Carrier, Node, Pod, PodAddresses, PodK
 
 Pods = Mapping[PodKey, PodAddresses]
 Descriptions = Mapping[PodKey, Pod]
+# Signs a statement in a context, as `mesh.session.signatures` does.
+Sign = Callable[[bytes, bytes], bytes]
 _HEADER = ""
+_SIGNATURE_CONTEXT = b"weave-npc descriptions\0"
 
 
 class Publication(NamedTuple):
@@ -37,15 +41,32 @@ class Publication(NamedTuple):
     version: int = 0  # grows for as long as the node does not boot
     pods: Pods = {}
     described: Descriptions = {}
-    # The number of descriptions that the node has sent. It is None in a small cluster, and while weave-npc is away.
-    total: int | None = None
-    templates: Mapping[str, Template] = {}  # by the keys of their rows; only a receiver has them
+    # In hex. It is empty in a small cluster, and while the descriptions may be outdated.
+    signature: str = ""
+    # Only a receiver has these: the templates by the keys of their rows, and the hash of each described pod's row.
+    templates: Mapping[str, Template] = {}
+    hashes: Mapping[PodKey, bytes] = {}
+
+    def add_signature(self, sign: Sign) -> "Publication":
+        hashes = (_hash_row("/".join(key), self._encode_pod(key)) for key in self.described)
+        return self._replace(signature=sign(_SIGNATURE_CONTEXT, self._make_statement(hashes)).hex())
+
+    def is_signed_by(self, key: str) -> bool:
+        """Whether a received publication has exactly the descriptions that this key, in hex, has signed."""
+        from mesh.session.signatures import verify_signature  # late, since a small cluster does not need PyNaCl
+
+        try:
+            statement = self._make_statement(self.hashes.values())
+            return verify_signature(bytes.fromhex(key), _SIGNATURE_CONTEXT, statement, bytes.fromhex(self.signature))
+        except ValueError:
+            return False
+
+    def _make_statement(self, hashes: Iterable[bytes]) -> bytes:
+        return f"{self.node} {self.boot_id} {self.version} ".encode() + b"".join(sorted(hashes))
 
     def encode_changes(self, previous: "Publication") -> dict[str, str]:
         """Return the rows that lead from the previous publication to this one."""
-        rows = {
-            _HEADER: f"{self.node} {self.boot_id} {self.version}" + ("" if self.total is None else f" {self.total}")
-        }
+        rows = {_HEADER: f"{self.node} {self.boot_id} {self.version} {self.signature}".rstrip()}
         before, after = (dict(map(encode_template, one.described.values())) for one in (previous, self))
         rows |= dict.fromkeys(before.keys() - after.keys(), "") | dict(after.items() - before.items())
         changed = {key for key, _ in self.pods.items() ^ previous.pods.items()}
@@ -72,20 +93,26 @@ class Publication(NamedTuple):
         for digest in shared:
             templates.pop(digest, None)
             with contextlib.suppress(ValueError):
-                templates[intern(digest)] = parse_template(rows[digest])
-        described = dict(self.described) if node == self.node else {}
+                templates[intern(digest)] = parse_template(digest, rows[digest])
+        described, hashes = (dict(self.described), dict(self.hashes)) if node == self.node else ({}, {})
         for pod in rows.keys() - shared - {_HEADER}:
             namespace, _, name = pod.partition("/")
             key, fields = (intern(namespace), name), rows[pod].split(" ")
             pods.pop(key, None)
             described.pop(key, None)
+            hashes.pop(key, None)
             with contextlib.suppress(ValueError):
                 addresses, outdated = (parse_addresses(filter(None, one.split(","))) for one in fields[1:3])
                 pods[key] = PodAddresses(fields[0], addresses, outdated)
             if templates and len(described) < MAX_DESCRIPTIONS:
                 with contextlib.suppress(ValueError):
                     described[key] = parse_description(key, node, fields, pods.get(key), templates)
-        return Publication(node, boot_id, int(version), pods, described, int(more[0]) if more else None, templates)
+                    hashes[key] = _hash_row(pod, rows[pod])
+        return Publication(node, boot_id, int(version), pods, described, more[0] if more else "", templates, hashes)
+
+
+def _hash_row(key: str, text: str) -> bytes:
+    return blake2b(f"{key} {text}".encode(), digest_size=16).digest()
 
 
 def _join_addresses(addresses: tuple[bytes, ...]) -> str:
@@ -114,7 +141,8 @@ class Publications:
 
     def is_large(self, sparse_above: float) -> bool:
         """Whether the cluster has enough Nodes for a sparse mesh. Unlike peers, no node can invent those."""
-        return len(self._nodes) > (sparse_above * 0.75 if self._describing_nodes else sparse_above)
+        was_large = 2 * len(self._describing_nodes) > len(self._nodes)
+        return len(self._nodes) > (sparse_above * 0.75 if was_large else sparse_above)
 
     def list_nodes(self) -> Collection[str]:
         return self._nodes.keys()
@@ -192,9 +220,11 @@ class Publications:
 
     def _review_descriptions(self, name: str) -> None:
         node = self._nodes[name]
-        sent = self._by_peer.get(node.describer) if node.describer else None
+        peer, public_key = node.describer or (None, "")
+        sent, held = self._by_peer.get(peer) if peer else None, self._described.get(name)
         self.silent_nodes.add(name)
-        if sent and (sent.node, sent.boot_id, sent.total) == (name, node.boot_id, len(sent.described)):
+        is_new = sent and (sent.node, sent.boot_id) == (name, node.boot_id) and sent.version >= (held or sent).version
+        if sent and is_new and sent.signature and sent.is_signed_by(public_key):
             self._described[name] = sent
             # A node that is not ready may be cut off from the API server, and miss changes of its Pods.
             if node.is_ready:

@@ -41,7 +41,7 @@ class OwnerRelay(Component):
         self._is_batching = False
 
     def open_channels(self, open_channel: OpenChannel) -> None:
-        self._replica = Replica(CHANNEL, open_channel, OwnerCodec(), self._table)
+        self._replica = Replica(CHANNEL, open_channel, OwnerCodec(), self._table, on_ignored=self._table.notice_ignored)
 
     async def run(self) -> None:
         while True:
@@ -54,7 +54,8 @@ class OwnerRelay(Component):
                     self._writer = None
                     self._unsent.clear()
                     writer.transport.abort()
-                    self._mark_outdated()
+                    if changes := self._table.remove_signature(self._ourself):
+                        self._replica.publish(changes)
             await asyncio.sleep(_RETRY_S)
 
     async def _relay_rows(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -68,11 +69,6 @@ class OwnerRelay(Component):
         async for line in reader:
             self._publish_rows(parse_rows(json.loads(line)), is_full=is_full)
             is_full = False
-
-    def _mark_outdated(self) -> None:
-        """Remove the fourth field of the header, which only a large cluster has: the number of descriptions."""
-        header = self._table.full_state(self._ourself).get("", "")
-        self._publish_rows({"": " ".join(header.split(" ")[:3])}, is_full=False)
 
     def _publish_rows(self, rows: Rows, *, is_full: bool) -> None:
         if changes := self._table.store(self._ourself, rows, is_full=is_full):
