@@ -26,7 +26,7 @@ _GUEST_ADDRESSES = ProblemType(
     Severity.WARNING,
     "this host is a guest, so the mesh drops the packets of {addresses}",
     "a guest has no containers, and only the address that 'weave members' shows; if that is none, start the "
-    "router of the host that invited, and revoke there any host that has left",
+    "router of the host that invited",
 )
 
 

@@ -196,6 +196,14 @@ def test_authority_from_a_backup_brings_back_no_withdrawn_group(authority):
     assert sign_next(authority, newest, superseded=backup.members) is newest
 
 
+def test_new_invitation_without_groups_outranks_an_expired_one_with_groups():
+    invited = HUB._replace(joined=False)
+    expired = regroup_members({HUB.id: invited}, {"hub"}, ("admins",), (), 1)
+    members = regroup_members({HUB.id: invited}, {"hub"}, (), (), 2)
+    documents.merge_members(members, expired.values())
+    assert members[HUB.id].groups == ()
+
+
 def test_hosts_and_groups_share_one_namespace():
     members = regroup_members({HUB.id: HUB}, {"hub"}, ("servers",), (), 1)
     with pytest.raises(HostError, match="hub would name both"):
@@ -216,7 +224,7 @@ def test_hosts_and_groups_share_one_namespace():
         pytest.param(("10.40.0.2",), ("10.33.0.1",), {1, 2}, ("10.40.0.2",), id="in another host's range"),
         pytest.param(("10.33.0.1",), (), {1}, (), id="the range was given away"),
         pytest.param((), HUB.addresses, {1, 2}, (), id="of an absent member"),
-        pytest.param((), HUB.addresses, {2}, (), id="of a member whose ranges the guest has taken"),
+        pytest.param((), HUB.addresses, {2}, HUB.addresses, id="of a member that has left"),
     ],
 )
 def test_authority_confirms_only_a_guests_own_address(before, claimed, owners, confirmed):

@@ -35,7 +35,8 @@ def regroup_members(
     if unknown := {*names} - {each.name for each in valid}:
         raise MembershipError(f"no host is called {min(unknown)}: 'weave members' lists the names")
     check_namespace((each.name for each in valid), groups)
-    changed = (each for each in valid if each.name in names and each.groups != groups)
+    # Each invitation is a new decision, or an absent host could bring back the groups of an expired one.
+    changed = (each for each in valid if each.name in names and (each.groups != groups or not each.joined))
     # The time orders two changes if a restored authority made the second without knowing the first.
     return members | {each.id: each._replace(groups=groups, regrouped=max(each.regrouped + 1, now)) for each in changed}
 
@@ -52,9 +53,9 @@ def confirm_guest_addresses(
     keeps its address while it still has that one, or no valid other.
     """
     valid, confirmed = [each for each in members.values() if each.key not in revoked], dict(members)
-    # A member holds its addresses until it is revoked, since a guest can write the ring as if it had left.
-    by_rank = sorted(valid, key=lambda each: not each.is_guest)
-    holders = {address: each.peer for each in by_rank for address in each.addresses}
+    # The allocator reuses the addresses of a host that has left. An ordinary member outranks a guest.
+    remaining = sorted((each for each in valid if each.peer in presence.owners), key=lambda each: not each.is_guest)
+    holders = {address: each.peer for each in remaining for address in each.addresses}
     for guest in (each for each in valid if each.is_guest):
         claimed = sorted(presence.connected.get(guest.peer, ()), key=lambda address: address not in guest.addresses)
         candidates = (list_forms(guest.peer, address) for address in (*claimed, *guest.addresses))
