@@ -64,6 +64,8 @@ class OwnerTable:
         self._hosts: dict[PeerName, dict[str, str]] = {}
         self._sizes: dict[PeerName, int] = {}
         self._size = 0
+        # The newest version of each host's header that an ignored update has had.
+        self._missed: dict[PeerName, int] = {}
 
     @property
     def hosts(self) -> Collection[PeerName]:
@@ -88,8 +90,13 @@ class OwnerTable:
         return changes
 
     def apply(self, update: Update[Rows]) -> None:
-        if changes := self.store(update.version.origin, update.content, is_full=not update.base):
-            self._changed(update.version.origin, changes)
+        host = update.version.origin
+        changes = self.store(host, update.content, is_full=not update.base)
+        # Another peer could otherwise repeat an old signed state forever.
+        if host in self._missed and _read_version(self.full_state(host)) < self._missed[host]:
+            changes = {**changes, **self.remove_signature(host)}
+        if changes:
+            self._changed(host, changes)
 
     def remove_signature(self, host: PeerName) -> Rows:
         """Cut a host's header, its row with the empty key, to three fields. Returns what has changed."""
@@ -98,10 +105,11 @@ class OwnerTable:
 
     def notice_ignored(self, update: Update[Rows]) -> None:
         """Distrust a copy that keeps out a newer update, as one with a forged number would forever."""
-        host = update.version.origin
-        is_older = _read_version(self.full_state(host)) < _read_version(update.content)
-        if is_older and (changes := self.remove_signature(host)):
-            self._changed(host, changes)
+        host, version = update.version.origin, _read_version(update.content)
+        if host in self._hosts and _read_version(self._hosts[host]) < version:
+            self._missed[host] = max(version, self._missed.get(host, 0))
+            if changes := self.remove_signature(host):
+                self._changed(host, changes)
 
     def full_state(self, origin: PeerName) -> Rows:
         return self._hosts.get(origin, {})
@@ -110,6 +118,7 @@ class OwnerTable:
         return {}
 
     def drop(self, origin: PeerName) -> None:
+        self._missed.pop(origin, None)
         self._size -= self._sizes.pop(origin)
         self._changed(origin, dict.fromkeys(self._hosts.pop(origin), ""))
 

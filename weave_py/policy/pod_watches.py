@@ -76,7 +76,7 @@ class PodWatches:
             while self._sparse_above < math.inf:
                 await asyncio.sleep(_INTERVAL_S if controller.synced else _INTERVAL_BEFORE_COMMIT_S)
                 if self.main.error:
-                    choice.restart_delays()
+                    choice.restart_delays(time.monotonic())
                 elif self.is_sparse is not None:
                     choice.update(
                         time.monotonic(),

@@ -32,6 +32,8 @@ class Timing(NamedTuple):
     mesh_settles_after: float = 15.0
     # A node's descriptions of its pods are outdated once their watch has been interrupted for this long.
     outdated_after: float = 10.0
+    # After an outage of the API server, the other nodes need this long for their backoff, and to sign again.
+    outage_settles_after: float = 45.0
     # A large cluster's watch of all pods ends after it has been needless for this long. It resumes after too many
     # nodes have been silent for this long, by which time Kubernetes has marked those that have failed.
     full_watch_delay: float = 60.0

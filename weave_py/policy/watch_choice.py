@@ -14,6 +14,7 @@ The watch of all pods resumes
 and it ends when none of that has held for `TIMING.full_watch_delay`. `weave_py.policy.pod_watches` does the I/O.
 """
 
+import math
 from collections.abc import Iterable
 from random import Random
 
@@ -33,6 +34,7 @@ class WatchChoice:
         self._sparse_above = sparse_above
         self._spread = rng.random() * TIMING.full_watch_spread
         self._silent_since: dict[str, float] = {}
+        self._settled_at = -math.inf
         # When each present cause of a change of `wants_all` began.
         self._causes: dict[str, float] = {}
         absent = [name for name in publications.silent_nodes if not publications.is_describing(name)]
@@ -48,9 +50,10 @@ class WatchChoice:
         """Return the other nodes whose pods are not known without a watch, or which are to have one."""
         return self._select_urgent(self._publications.silent_nodes - self._own) | self.nodes
 
-    def restart_delays(self) -> None:
+    def restart_delays(self, now: float) -> None:
         """Note that the API server is unreachable. All nodes are then silent, and must not list all pods afterwards."""
         self._silent_since, self._causes = {}, {}
+        self._settled_at = now + TIMING.outage_settles_after
 
     def update(
         self, now: float, *, is_sparse: bool, has_all: bool, is_starting: bool, differing: Iterable[str] = ()
@@ -69,7 +72,7 @@ class WatchChoice:
         due = {
             name
             for name, since in self._silent_since.items()
-            if now - since >= TIMING.mesh_settles_after
+            if now >= max(since + TIMING.mesh_settles_after, self._settled_at)
             or name in older
             or (is_starting and not publications.is_describing(name))
         }

@@ -290,6 +290,10 @@ def test_copy_that_another_peer_sends_in_the_name_of_a_node_neither_relabels_nor
     assert (node.identify(1), node.is_silent(2)) == (("n2", "guest"), copy != "present")
     publish_label(4, "none")
     assert node.is_silent(2)
+    repeated = update._replace(version=update.version._replace(number=update.version.number + 1))
+    replicas[3].channel.unicast(PeerName(1), OwnerCodec().encode(Updates([repeated])))
+    network.clock.run(2)
+    assert node.is_silent(2)
 
 
 def test_oversized_pod_is_described_without_the_ports_that_no_rule_needs_or_not_at_all():

@@ -67,9 +67,16 @@ def test_many_silent_nodes_resume_the_watch_of_all_pods_sooner_at_the_start_and_
     cluster = Cluster()
     cluster.publications.forget_peers()
     assert cluster.choose(0, SETTLED) == set()
-    cluster.choice.restart_delays()
+    cluster.choice.restart_delays(999)
     assert cluster.choose(1000, 1000 + SETTLED) == set()
-    assert cluster.choose(1000 + SETTLED, is_starting=True) is None
+    assert cluster.choose(999 + TIMING.outage_settles_after, is_starting=True) is None
+
+
+def test_nodes_that_return_late_from_an_outage_of_the_api_server_get_no_watch():
+    cluster = Cluster()
+    cluster.describe(2, is_signed=False)
+    cluster.choice.restart_delays(0)
+    assert cluster.choose(1, 40) == set() and cluster.choose(TIMING.outage_settles_after) == {"n2"}
 
 
 def test_older_node_is_watched_at_once_and_all_pods_after_a_random_delay():
