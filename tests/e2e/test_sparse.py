@@ -154,7 +154,8 @@ def test_blocked_unlisted_link_falls_back_to_relays_and_is_reported() -> None:
 
 
 def await_finding(testbed: Cluster, number: int, text: str) -> None:
-    wait_until(f"the doctor says: {text}", lambda: text in testbed.routers[number].weave("doctor", check=False), 60, 2)
+    """A link that is already silent notices the loss of TCP only by its read timeout of 60 s."""
+    wait_until(f"the doctor says: {text}", lambda: text in testbed.routers[number].weave("doctor", check=False), 120, 2)
 
 
 def test_host_without_ebpf_uses_sleeve_on_unlisted_links() -> None:
