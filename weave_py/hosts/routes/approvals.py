@@ -6,6 +6,7 @@ no route that was denied later. Source: docs/protocol/host-keys.md, "The documen
 
 import contextlib
 from collections.abc import Iterable, Iterator
+from itertools import zip_longest
 from operator import itemgetter
 
 from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
@@ -40,18 +41,24 @@ def decide(section: object, peer: PeerName, targets: Iterable[str], *, is_denied
 
 def merge_sections(section: object, other: object) -> object:
     """Return the later decision about each route. At equal times, a denial wins."""
-    decisions = _decode(section)
-    for key, decision in _decode(other).items():
-        decisions[key] = max(decision, decisions.get(key, decision))
-    return _encode(decisions)
+    rows = _list_rows(section)
+    # Every host compares each version with the previous one, in which nearly all rows are equal and in place.
+    others = _decode([row for row, own in zip_longest(_list_rows(other), rows) if row != own])
+    decisions = _decode(rows) if others else {}
+    later = {key: each for key, each in others.items() if key not in decisions or each > decisions[key]}
+    return _encode(decisions | later) if later else rows
 
 
 def _encode(decisions: _Decisions) -> object:
     return [[*key, *decision] for key, decision in decisions.items()]
 
 
+def _list_rows(section: object) -> list[object]:
+    return section if isinstance(section, list) else []
+
+
 def _decode(section: object) -> _Decisions:
-    return dict(_iter_rows(section if isinstance(section, list) else ()))
+    return dict(_iter_rows(_list_rows(section)))
 
 
 def _iter_rows(rows: Iterable[object]) -> Iterator[tuple[tuple[str, str], tuple[int, bool]]]:

@@ -153,8 +153,10 @@ class _Chooser:
         # A gateway's own report is certain, but its silence may be our fault. So a silent one is the last resort.
         connected = [peer for peer in gateways if not offers[peer].targets[target]]
         working = [peer for peer in connected if peer not in self._situation.silent]
-        present = self._current.get(prefix)
-        chosen = min(working or connected, key=lambda peer: present not in offers[peer].addresses, default=None)
+        chosen = next(iter(usable := working or connected), None)
+        if len(usable) > 1:
+            present = self._current.get(prefix)
+            chosen = min(usable, key=lambda peer: present not in offers[peer].addresses)
         self.next_hops[prefix] = "" if chosen is None else offers[chosen].find_address(prefix.version)
         if target == EXIT and chosen is not None:
             self._choose_exit(offers[chosen], has_ipv6=6 in self._versions[chosen])

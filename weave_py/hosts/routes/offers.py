@@ -33,7 +33,10 @@ class Offer(NamedTuple):
     routes_ipv6: bool = False
 
     def find_address(self, version: int) -> str:
-        return next((address for address in self.addresses if (":" in address) == (version == 6)), "")
+        for address in self.addresses:
+            if (":" in address) == (version == 6):
+                return address
+        return ""
 
 
 def _parse_offer(value: object) -> Offer:
