@@ -41,7 +41,7 @@ def list_full_nodes(routers: Iterable[Router], nodes: Iterable[Object], pods: It
 
 def _fits(pod: Object, others: Sequence[Object], allocatable: Object) -> bool:
     for resource, amount in allocatable.items():
-        # No container requests `pods`. The routers themselves look after that limit.
+        # No container requests `pods`. The routers themselves handle that limit.
         needed, limit = _sum_requests(pod, resource), parse_quantity(amount) or 0.0
         # A thousandth is the smallest amount.
         if needed and round(needed + sum(_sum_requests(other, resource) for other in others) - limit, 3) > 0:
