@@ -12,8 +12,11 @@ import pytest
 
 from lab.net import inside, load_factor, run
 from lab.releases import LATEST_RELEASE
-from lab.router import peer_name, wait_until
+from lab.router import Router, peer_name, wait_until
 from lab.traffic import ping
+from lab.wan.gateway import Nat
+from lab.wan.testbed import create_wan
+from mesh.base.timing import TIMING
 from tests.clusters import Cluster, cluster, mesh_links, seen_links
 from tests.e2e.esp import NO_ESP
 from tests.e2e.fast_links import NO_BPF, containers, paths
@@ -32,17 +35,21 @@ def read_router(testbed: Cluster, number: int) -> dict:
     return testbed.routers[number].report()["Router"]
 
 
-def await_sparse(testbed: Cluster) -> None:
-    """Wait until no router lists all its peers, and the topology has settled."""
+def await_settled_links(router: Router, peers: int) -> None:
+    """Wait until a router knows all peers, not all their links are listed, and its topology has settled."""
     seen = [None, time.monotonic()]
 
     def has_settled() -> bool:
-        links = seen_links(read_router(testbed, 1))
-        if links != seen[0] or len(links) >= HOSTS * (HOSTS - 1):
+        links = seen_links(router.report()["Router"])
+        if links != seen[0] or len(links) >= peers * (peers - 1) or len({source for source, _, _ in links}) < peers:
             seen[:] = links, time.monotonic()
         return time.monotonic() - seen[1] > 3
 
     wait_until("the mesh is sparse", has_settled, 90)
+
+
+def await_sparse(testbed: Cluster) -> None:
+    await_settled_links(testbed.routers[1], HOSTS)
     testbed.await_routes()
 
 
@@ -116,6 +123,28 @@ def check_first_flow(path: str, password: str | None, *, has_fastdp: bool) -> No
         assert (peer_name(one), peer_name(other), True) not in links
 
 
+def test_flow_between_two_nats_becomes_direct_within_five_seconds_and_loses_nothing() -> None:
+    with create_wan() as wan:
+        hub = wan.add_host("hub")
+        wan.start(hub)
+        for number in range(2, HOSTS + 2):
+            wan.start(wan.add_host(f"host{number}", Nat.PORT_PRESERVING), [hub])
+        await_settled_links(wan.routers[hub], len(wan.hosts))
+        last = wan.hosts[-1]
+        router = wan.routers[last]
+        wait_until("it has all routes", lambda: len(router.report()["Router"]["UnicastRoutes"]) == len(wan.hosts), 30)
+        connected, links = router.list_established_peers(), seen_links(router.report()["Router"])
+        other = next(host for host in wan.hosts if peer_name(host.number) not in connected)
+        assert other not in (hub, last)
+        with expect_no_loss(wan.containers[last], other.number):
+            relayed_s = wan.await_way(last, other, "direct", timeout=30)
+        print(f"relayed for {relayed_s:.2f} s")
+        assert relayed_s < 5 * load_factor()
+        report = router.report()["Router"]
+        assert {row["Peer"]: row["Kind"] for row in report["Paths"]}[peer_name(other.number)] == "punched"
+        assert seen_links(report) == links
+
+
 def count_hops(links: frozenset[tuple[str, str, bool]], one: int, other: int) -> int:
     reached, hops = {peer_name(one)}, 0
     while peer_name(other) not in reached:
@@ -148,14 +177,17 @@ def test_blocked_unlisted_link_falls_back_to_relays_and_is_reported() -> None:
         testbed.underlay.block(one, other)
         wait_until("relays carry the flow", lambda: ping(attached[one], f"10.32.0.{other}", count=10), 30)
         with expect_no_loss(attached[one], other):
-            await_finding(testbed, one, f"frames to host{other} are relayed")
+            await_finding(testbed, one, f"frames to host{other} are relayed", 10)
             testbed.underlay.block(one, other, "tcp")
-            await_finding(testbed, one, f"no connection to {testbed.address(other)}")
+            # A link whose echo has returned sends no more, so only a timeout ends it. Its peer is reported at the
+            # second dial, and each dial waits for the kernel's next report of relayed frames.
+            limit_s = TIMING.read_timeout + 2 * TIMING.demand_memory + TIMING.dial_timeout
+            await_finding(testbed, one, f"no connection to {testbed.address(other)}", limit_s)
 
 
-def await_finding(testbed: Cluster, number: int, text: str) -> None:
-    """A link that is already silent notices the loss of TCP only by its read timeout of 60 s."""
-    wait_until(f"the doctor says: {text}", lambda: text in testbed.routers[number].weave("doctor", check=False), 120, 2)
+def await_finding(testbed: Cluster, number: int, text: str, limit_s: float) -> None:
+    router = testbed.routers[number]
+    wait_until(f"the doctor says: {text}", lambda: text in router.weave("doctor", check=False), limit_s, 2)
 
 
 def test_host_without_ebpf_uses_sleeve_on_unlisted_links() -> None:
