@@ -208,9 +208,11 @@ def make_probe(sender, receiver, sent, *delays, flood=False):
     return Probe(traffic, LASTING[sender], destination, 100, (LASTING[receiver],), sent, arrivals, in_flow=not flood)
 
 
-def judge_record(record, fault=CUT, variant=MESH, starved=0.0):
+def judge_record(record, fault=CUT, variant=MESH, starved=0.0, snapshots=()):
     step = Step(1, (fault,), 4, ())
     expectation = derive_expectation(variant, step, LASTING, dict.fromkeys(MESH.hosts, MESH.hosts), MESH.fast)
+    for links in snapshots:
+        expectation.add_unlisted(links)
     outcome = Outcome(step, {"links": 1.0})
     judge = Judge(variant, expectation, Timeline(10.0, 13.0, 14.0, 30.0), make_starvation(starved), outcome)
     for traffic in Traffic:
@@ -245,6 +247,15 @@ def lose_probes(count, start, interval, **options):
 )
 def test_losses_and_copies_around_a_cut_link_are_bounded(record, violations):
     assert judge_record(record).violations.keys() == violations
+
+
+@pytest.mark.parametrize("rows", [({"Unlisted": True}, {}), ({}, {"Unlisted": True})], ids=["before", "after"])
+def test_only_floods_of_a_pair_whose_link_is_unlisted_before_or_after_a_step_may_meet_its_fault(rows):
+    snapshots = [{host: {4: row} if host == 3 else {} for host in MESH.hosts} for row in rows]
+    floods = [make_probe(3, 4, 11, flood=True), make_probe(3, 4, 15, 0, 0.06, flood=True)]
+    assert not judge_record(floods, snapshots=snapshots).violations
+    for loss in (make_probe(3, 4, 11), make_probe(3, 5, 11, flood=True)):
+        assert judge_record([loss], snapshots=snapshots).violations.keys() == {"healthy hosts"}
 
 
 @pytest.mark.parametrize(

@@ -38,6 +38,10 @@ class Expectation:
     broadcasters: list[Endpoint] = field(default_factory=list)
     unlisted: set[Pair] = field(default_factory=set)
 
+    def add_unlisted(self, links: Mapping[int, Mapping[int, Collection[str]]]) -> None:
+        """Note the unlisted links in each host's status rows. A fault elsewhere may make a host unlist more."""
+        self.unlisted |= {pair for pair in self.healthy if "Unlisted" in links[pair[0].host].get(pair[1].host, ())}
+
 
 @dataclass(slots=True)
 class Timeline:
@@ -173,7 +177,7 @@ class Judge:
         probe = duplicate.probe
         may_change = (
             self.timeline.began <= probe.sent < linked
-            and (probe.sender, duplicate.receiver) not in self.expectation.healthy
+            and (probe.sender, duplicate.receiver) not in self.expectation.healthy - self.expectation.unlisted
         )
         is_delayed = max(probe.arrivals[duplicate.receiver]) - probe.sent >= _HOLD_DOWN_S
         if probe.traffic is Traffic.FLOODS and duplicate.copies == 2 and may_change and is_delayed:

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from lab.chaos import checks, doctor, exemptions, fast_paths
 from lab.chaos.checks import Snapshot
@@ -138,6 +139,7 @@ class Runner:
             self._await_late_failovers(outcome, timeline.healed)
             self._open_flows(outcome)
             self._check_doctor(outcome, timeline.healed, on_all_hosts=is_last)
+        expectation.add_unlisted(self._list_links())
         self._check_frames(outcome, expectation, timeline)
         if math.inf not in outcome.times.values():
             self._check_fast_paths(outcome)
@@ -147,12 +149,14 @@ class Runner:
     def _derive_expectation(self, step: Step) -> Expectation:
         if self._snapshot is None:
             return Expectation()
-        links = {host: self._snapshot.list_links(host) for host in self._cluster.nodes}
-        lasting = self._workload.list_lasting()
-        expectation = derive_expectation(self._plan.variant, step, lasting, links, self._fastdp)
-        pairs = ((one, other) for one in lasting for other in lasting if "Unlisted" in links[one].get(other, ()))
-        expectation.unlisted = {(lasting[one], lasting[other]) for one, other in pairs}
+        links = self._list_links()
+        expectation = derive_expectation(self._plan.variant, step, self._workload.list_lasting(), links, self._fastdp)
+        expectation.add_unlisted(links)
         return expectation
+
+    def _list_links(self) -> dict[int, dict[int, Any]]:
+        assert self._snapshot is not None
+        return {host: self._snapshot.list_links(host) for host in self._cluster.nodes}
 
     def _advance_faults(self, faults: list[tuple[Fault, Phases]], outcome: Outcome) -> dict[Fault, tuple[float, float]]:
         """Run the next phase of each fault, and return when each began and ended."""
