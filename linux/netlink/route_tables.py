@@ -23,6 +23,7 @@ from linux.netlink.codec import (
     u32,
 )
 from linux.netlink.rtnetlink.address import FAMILY_BY_VERSION, RT_SCOPE_LINK, Address
+from linux.netlink.rtnetlink.neighbour import NeighbourRequests
 from linux.netlink.rtnetlink.route import RT_TABLE_LOCAL, RT_TABLE_MAIN, RouteRequests
 from linux.netlink.session import NETLINK_GET_STRICT_CHK
 
@@ -65,7 +66,7 @@ class NextHopRoute(NamedTuple):
     throws: bool = False  # without a gateway: the look-up goes on with the next table instead
 
 
-class RouteTables(RouteRequests):
+class RouteTables(RouteRequests, NeighbourRequests):
     """An rtnetlink session in the namespace of the thread that creates it."""
 
     def __init__(self) -> None:
@@ -96,6 +97,9 @@ class RouteTables(RouteRequests):
         """Turn the present routes into the wanted ones, and return the number of changes.
 
         A route atomically replaces one with the same destination and metric. A missing one (ESRCH) is not an error.
+
+        A replaced gateway's neighbour entry is deleted. If the gateway has died, packets would wait there for up to
+        3 s, and meanwhile fill their sockets' send buffers and keep TCP from retransmitting.
         """
         installed, kept = set(present), {(route.destination, route.metric) for route in wanted}
         added = [route for route in wanted if route not in installed]
@@ -104,6 +108,8 @@ class RouteTables(RouteRequests):
             self.execute(_RTM_NEWROUTE, _encode_next_hop_route(route), NLM_F_CREATE | NLM_F_REPLACE)
         for route in deleted:
             self.try_execute(_RTM_DELROUTE, _encode_next_hop_route(route), tolerate=errno.ESRCH)
+        for ifindex, gateway in _find_replaced_gateways(present, added):
+            self.delete_neighbour(ifindex, gateway.packed)
         return len(added) + len(deleted)
 
     def add_table_route(self, route: TableRoute) -> None:
@@ -149,6 +155,19 @@ class RouteTables(RouteRequests):
 def _encode_rule(family: int, table: int) -> bytes:
     """Encode a routing rule. Its header has the action where a route's has the type."""
     return _RTMSG.pack(family, 0, 0, _FR_ACT_TO_TBL, 0) + u32(_FRA_TABLE, table)
+
+
+def _find_replaced_gateways(
+    present: Collection[NextHopRoute], added: Collection[NextHopRoute]
+) -> set[tuple[int, IPv4Address | IPv6Address]]:
+    """Return the interface index and address of each gateway that has lost a route to another one."""
+    successors = {(route.destination, route.metric, route.ifindex): route.gateway for route in added}
+    return {
+        (route.ifindex, route.gateway)
+        for route in present
+        if route.gateway
+        and successors.get((route.destination, route.metric, route.ifindex)) not in (None, route.gateway)
+    }
 
 
 def _parse_route(reply: bytes) -> TableRoute:
