@@ -318,7 +318,11 @@ class MeshService:
         except BaseException:
             sock.close()
             raise
-        return await self._loop.create_connection(lambda: stream, sock=sock)
+        connection = await self._loop.create_connection(lambda: stream, sock=sock)
+        if stream.is_lost:
+            # uvloop has closed the descriptor before it adopted `sock`, which would later close its next owner's.
+            sock.detach()
+        return connection
 
     # --- accepting ---
 

@@ -43,7 +43,7 @@ class TcpStream(asyncio.Protocol):
         self._attempt = attempt
         self._transport: asyncio.Transport | None = None
         self._connection: Connection | None = None
-        self._abandoned = False
+        self._abandoned = self.is_lost = False
         self._batch = bytearray()
         self._holds = 0
 
@@ -124,6 +124,7 @@ class TcpStream(asyncio.Protocol):
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:
+        self.is_lost = True
         if self._connection is None:
             return
         if isinstance(exc, TimeoutError):

@@ -13,6 +13,7 @@ import uvloop
 from mesh.base.config import MeshConfig
 from mesh.base.timing import TIMING
 from mesh.tcp import MeshService, split_peer
+from mesh.tcp_stream import TcpStream
 from tests.mesh.sim import Clock, SimOverlay
 
 CALLERS = 50
@@ -91,6 +92,21 @@ async def test_dial_fails_if_the_reset_arrives_before_the_stream_is_handed_over(
     monkeypatch.setattr(service.router.connection_maker, "on_dial_failed", lambda _, error: failures.append(str(error)))
     await service._dial_address("127.0.0.2:6783", 1)
     assert failures == ["dial tcp 127.0.0.1:0->127.0.0.2:6783: connect: connection reset by peer"]
+
+
+@pytest.mark.parametrize("run", [uvloop.run, asyncio.run], ids=["uvloop", "asyncio"])
+def test_marked_stream_that_is_closed_as_it_opens_leaves_no_socket_with_a_stale_descriptor(monkeypatch, run):
+    async def dial(address):
+        service = MeshService(MeshConfig(name=1, nickname="one"), uid=1, rng=Random(1), log=logging.getLogger("test"))
+        service.attach_overlay(SimOverlay(Clock(), 0.0))
+        monkeypatch.setattr(service.router.failover, "is_redial_obsolete", lambda address: True)
+        await service._connect_marked_socket(TcpStream(service, 1), address, None)
+
+    sock = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+    monkeypatch.setattr("mesh.tcp.open_marked_socket", lambda family, kind: sock)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        run(dial(listener.getsockname()))
+    assert sock.detach() == -1
 
 
 async def test_name_yields_the_addresses_of_both_families(monkeypatch):
