@@ -73,6 +73,7 @@ class MonitoredLink:
         self.detector = LinkDetector(probers, self, self._timing, peer_detects=self.peer_detects)
         self.state = LinkState.UP
         self.has_tcp_carrier = False
+        self.tcp_used_at = -inf
         self._probers = probers
         self.sleep: LinkSleep | None = None
         path = next((prober for prober in probers if isinstance(prober, KeepaliveSender)), None)
@@ -93,6 +94,11 @@ class MonitoredLink:
         # The rounds of echoes since the link became silent, and the earliest times for the next actions.
         self._rounds = 0
         self._next_round_at = self._next_dial_at = self._listed_until = -inf
+
+    @property
+    def used_at(self) -> float:
+        """When the link last carried frames, over UDP or TCP."""
+        return max(self.detector.used_at, self.tcp_used_at)
 
     @property
     def is_stalled(self) -> bool:

@@ -234,6 +234,11 @@ class Failover:
         if (link := self._links.get(name)) is not None:
             link.set_tcp_carrier(carries)
 
+    def on_tcp_frames(self, name: PeerName) -> None:
+        """Note that a control connection has just carried frames, which no prober counts."""
+        if (link := self._links.get(name)) is not None:
+            link.tcp_used_at = self._scheduler.now()
+
     def on_keepalives_missed(self, name: PeerName) -> None:
         """Check a control connection that carries the frames, and on which nothing has arrived for seconds."""
         if (link := self._links.get(name)) is not None:

@@ -168,6 +168,8 @@ class TcpFallback:
         for forwarder in list(forwarders.values()):
             if forwarder.active:
                 forwarder.send_keepalive()
+            if forwarder.take_activity():
+                self._router.failover.on_tcp_frames(forwarder.peer)
             if forwarder.is_dead:
                 self._router.failover.on_keepalives_missed(forwarder.peer)
             forwarder.set_requested(forwarder.peer in needed)

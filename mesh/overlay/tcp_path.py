@@ -104,6 +104,7 @@ class TcpForwarder:
         # The part of the present silence during which the link was dormant.
         self._excused_intervals = 0
         self._frames_in = self._frames_out = self._bytes_in = self._bytes_out = 0
+        self._reported_frames = 0
 
     @property
     def reason(self) -> str:
@@ -144,6 +145,11 @@ class TcpForwarder:
             self.requested = requested
             self._send_state()
             self._update_active()
+
+    def take_activity(self) -> bool:
+        """Return whether frames were sent or received since the last call."""
+        before, self._reported_frames = self._reported_frames, self._frames_in + self._frames_out
+        return before != self._reported_frames
 
     def send_keepalive(self) -> None:
         """Repeat our state. Silence is counted in these calls, so a stopped router does not find its peers stalled."""

@@ -72,4 +72,4 @@ class GatewayWatch:
         hop = self._router.unicast(peer)
         link = None if hop is None else self._router.failover.find_link(hop)
         # Without a link, nothing shows whether programs are waiting for this gateway.
-        return link is None or self._scheduler.now() - link.detector.used_at < _LINGER_S
+        return link is None or self._scheduler.now() - link.used_at < _LINGER_S
