@@ -75,7 +75,8 @@ def measure_changes(rounds: int) -> None:
 
 
 def _time_outage(laptop: Shell, cause: Shell, command: str) -> float:
-    run_ok(laptop, f"ping -D -i 0.05 -w 8 {PRINTER} > /run/pings 2>&1 & sleep 1")
+    # With a deadline of its own, ping would end at the first ICMP error, and so would the measured gap.
+    run_ok(laptop, f"timeout -s INT 8 ping -D -i 0.05 {PRINTER} > /run/pings 2>&1 & sleep 1")
     run_ok(cause, command)
     output = run_ok(laptop, "wait $!; cat /run/pings")
     times = [*map(float, re.findall(r"\[([\d.]+)\] 64 bytes", output)), time.time()]
