@@ -19,7 +19,7 @@ ESP_BLOCKED = ProblemType(
     "esp-blocked",
     "connections",
     Severity.WARNING,
-    "IP protocol 50 is blocked from {addresses}: their frames arrive by ESP in UDP, which stops while this router"
+    "IP protocol 50 is blocked from {addresses}: their frames arrive by ESP in UDP, which pauses while this router"
     " restarts",
     "allow IP protocol 50 between the hosts, if the network can carry it",
 )
