@@ -3,6 +3,8 @@
 Each kind of statement is signed after a context string of its own, so that no signature is valid for another kind.
 """
 
+from functools import lru_cache
+
 from nacl.exceptions import CryptoError
 from nacl.signing import SigningKey, VerifyKey
 
@@ -23,9 +25,15 @@ class PrivateKey:
 def verify_signature(key: bytes, context: bytes, statement: bytes, signature: bytes) -> bool:
     """Return whether the key has signed the statement, and is a point of the curve's main subgroup."""
     try:
-        verifier = VerifyKey(key)
-        verifier.verify(context + statement, signature)
-        verifier.to_curve25519_public_key()
+        _load_key(key).verify(context + statement, signature)
     except CryptoError:
         return False
     return True
+
+
+@lru_cache(maxsize=4096)
+def _load_key(key: bytes) -> VerifyKey:
+    """Check the key's subgroup, which costs as much as a signature does. Raises CryptoError."""
+    verifier = VerifyKey(key)
+    verifier.to_curve25519_public_key()
+    return verifier
