@@ -8,6 +8,7 @@ import asyncio
 import logging
 import os
 import sys
+import time
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from math import inf
@@ -28,6 +29,7 @@ from fastdp.underlay import UnderlayLinks, UnderlayOptions
 from mesh.base.interfaces import ConnectionParams, OverlayError
 from mesh.base.names import PeerName
 from mesh.base.probing import MAX_FLOOD_PROBED_LINKS, parse_looped_probe
+from mesh.base.timers import until_aligned_tick
 from mesh.overlay.bridge_mtu import MIN_MTU
 from mesh.overlay.frames import ETHERNET_HEADER
 from mesh.overlay.interfaces import Forwarder, ForwarderEvents, ForwardingTopology, KernelSink
@@ -359,7 +361,7 @@ class EbpfDataPath(VxlanDataPath):
 
     def _poll_kernel(self) -> None:
         """Repair devices, notice links that begin to carry frames, and read the MAC addresses that were learned."""
-        self._timer = self.loop.call_later(TIMING.kernel_poll, self._poll_kernel)
+        self._timer = self.loop.call_later(until_aligned_tick(TIMING.kernel_poll, time.time()), self._poll_kernel)
         for port in set(self.kernel.list_lost_ports()) - self._recreated_ports:
             self._recreate_device(port)
         self.underlay.tick()

@@ -160,6 +160,7 @@ class Router:
     def start(self, phase: float = 0.0) -> None:
         """Start periodic gossip, dialling, and heartbeats, whose ticks are aligned to the time `phase`."""
         self.routes.recalculate()
+        self._channels.phase = phase
         self._heartbeats.start(phase)
         self._gossip_timer = self._scheduler.call_later(self._timing.periodic_gossip, self._gossip_periodically)
         self.connection_maker.evaluate_targets()
@@ -168,6 +169,7 @@ class Router:
         """Stop dialling, and announce this router's stop. Return the connections that their peers will close."""
         self._stopped = True
         self.connection_maker.stop()
+        self._channels.send_updates()
         for connection in list(self.handshaking):
             connection.close(MeshError("router is stopping"))
         informed = [
@@ -181,6 +183,7 @@ class Router:
         """Close every connection and cancel all timers."""
         self._stopped = True
         self.connection_maker.stop()
+        self._channels.send_updates()
         for connection in list(self.all_connections()):
             connection.close(MeshError("router is stopping"))
         self.nat.stop()

@@ -18,6 +18,7 @@ from fastdp.codec import encode_packet
 from lab.router import peer_name
 from mesh.base.config import DEFAULT_PORT
 from mesh.base.names import PeerName, parse_peer_name, peer_name_to_bytes
+from mesh.base.timing import TIMING
 from mesh.session import messages
 from mesh.session.messages import ExtensionTag, Tag
 from mesh.topology import wire
@@ -31,6 +32,8 @@ _CONCURRENT_DIALS = 50
 _NOTICE = struct.Struct(">6sQQ")
 # The routers of a large mesh spread their digest records, so that each receives this many in a second.
 _RECORDS_PER_S = 10
+# The updates of one tick arrive within this time, since clocks and paths differ.
+_TICK_SPREAD_S = 0.01
 
 
 class SimulatedPeer:
@@ -41,6 +44,7 @@ class SimulatedPeer:
         self.name, self.host = parse_peer_name(peer_name(number)), locate_node(number)
         self.uid, self.short_id = mesh.rng.getrandbits(63), make_short_id(mesh.router_short_id, number)
         self.link: Mirror | None = None
+        self._updates: list[tuple[str, bytes]] = []
 
     @property
     def _parent_link(self) -> Mirror | None:
@@ -76,6 +80,21 @@ class SimulatedPeer:
 
     def broadcast(self, channel: str, message: bytes) -> None:
         self.send_message(Tag.GOSSIP_BROADCAST, messages.encode_gossip(channel, self.name, message))
+
+    def broadcast_update(self, channel: str, message: bytes) -> None:
+        """Broadcast as `mesh.gossip.channels` does: in a sparse mesh at the next tick."""
+        if not self.mesh.is_sparse:
+            self.broadcast(channel, message)
+            return
+        if not self._updates:
+            wait = TIMING.update_tick - time.time() % TIMING.update_tick + self.mesh.rng.uniform(0, _TICK_SPREAD_S)
+            asyncio.get_running_loop().call_later(wait, self._send_updates)
+        self._updates.append((channel, message))
+
+    def _send_updates(self) -> None:
+        updates, self._updates = self._updates, []
+        for channel, message in updates:
+            self.broadcast(channel, message)
 
     def unicast(self, channel: str, message: bytes) -> None:
         self.send_message(Tag.GOSSIP_UNICAST, messages.encode_gossip_unicast(channel, self.name, ROUTER_NAME, message))

@@ -79,8 +79,7 @@ class RemoteNode:
         self._unused_since.clear()
         self._monitored.clear()
         self._publish("bindings", {one.packed: make_mac(one.packed) for pod in self.pods for one in pod.addresses})
-        self._publication = Publication()
-        self._publish_owners(self.pods)
+        self._publish("owners", self._publication.encode_changes(Publication()))
         self._report_to_monitor()
         self.write_node()
 
@@ -126,7 +125,11 @@ class RemoteNode:
 
     def _publish_owners(self, changed: Iterable[Pod], *, is_removed: bool = False) -> None:
         previous = self._publication
-        entries, described = dict(previous.pods), dict(previous.described)
+        self.update_publication(changed, is_removed=is_removed)
+        self._publish("owners", self._publication.encode_changes(previous))
+
+    def update_publication(self, changed: Iterable[Pod], *, is_removed: bool = False) -> None:
+        entries, described = dict(self._publication.pods), dict(self._publication.described)
         for pod in changed:
             key, addresses = (pod.namespace, pod.name), tuple(address.packed for address in pod.addresses)
             entries[key] = PodAddresses(pod.uid, *((addresses, ()) if pod in self.pods else ((), addresses)))
@@ -137,14 +140,13 @@ class RemoteNode:
                 del entries[key]
         new = Publication(name_node(self.number), api.BOOT_ID, time.monotonic_ns(), entries, described)
         self._publication = new.add_signature(_KEY.sign) if self._is_large else new
-        self._publish("owners", self._publication.encode_changes(previous))
 
     def _publish(self, channel: str, changes: Macs | Rows) -> None:
         codec: Codec[Any] = OwnerCodec() if channel == "owners" else BindingCodec()
         base = self._versions[channel]
         self._versions[channel] += 1
         update = Update(Version(self.peer.name, self.peer.uid, base + 1), base, changes)
-        self.peer.broadcast(channel, codec.encode(Updates([update])))
+        self.peer.broadcast_update(channel, codec.encode(Updates([update])))
 
     # --- the mesh monitor ---
 
@@ -165,7 +167,7 @@ class RemoteNode:
         removed = tuple(key for key, _ in _describe_pods(self._monitored - self.pods))
         self._monitored = set(self.pods)
         update = monitor.StateUpdate(self.peer.uid, base, base + 1, time.time(), changed, removed)
-        self.peer.broadcast(monitor.CHANNEL, monitor.encode(update))
+        self.peer.broadcast_update(monitor.CHANNEL, monitor.encode(update))
 
     def _describe_links(self) -> Iterator[tuple[str, monitor.FieldValue]]:
         for name in map(peer_name, self.peer.list_neighbours()[: _REPORTED_LINKS // len(self.peer.mesh.names)]):

@@ -149,6 +149,8 @@ class Scenario:
             (self._lasting_pods[pod.team] if index < lasting else self._passing_pods).append(pod)
         self._objects.write_node(REAL_NODE, {})
         for remote in self._remotes.values():
+            # This takes long for all nodes, and a weave-npc that had to wait for it would watch all pods.
+            remote.update_publication(remote.pods)
             remote.write_node()
 
     async def _form_mesh(self, short_id: int) -> None:

@@ -98,7 +98,7 @@ class Timing(NamedTuple):
 
     # --- links on demand, in a sparse mesh ---
     # The interval at which the data paths' reports of relayed frames are read, and at which due peers are dialled.
-    demand_poll: float = 0.1
+    demand_poll: float = 0.125
     demand_round: float = 0.02
     # How long the router with the higher name waits for the other end of a flow to dial.
     demand_wait: float = 0.3
@@ -205,6 +205,8 @@ class Timing(NamedTuple):
     repair_memory: float = 8.0
     # Repaired versions are batched for this long before they are announced.
     repair_batch: float = 0.2
+    # The routers of a sparse mesh broadcast their updates together, at multiples of this interval in the time of day.
+    update_tick: float = 0.25
 
 
 TIMING = Timing()

@@ -113,6 +113,10 @@ class GossipChannel:
     def broadcast(self, message: bytes) -> None:
         self._channels.broadcast(self.name, message)
 
+    def broadcast_update(self, message: bytes) -> None:
+        """Broadcast a message; in a sparse mesh at the next `Timing.update_tick`."""
+        self._channels.broadcast_update(self.name, message)
+
     def send_to_neighbours(self, message: bytes) -> None:
         self._channels.gossip_to_neighbours(self.name, message, exclude=None)
 
@@ -138,6 +142,10 @@ class Channels:
         self._surrogates: dict[str, Surrogate] = {}
         self._waiting: set[Connection] = set()
         self._flush = CoalescedCall(self._scheduler, 0.0, self._flush_waiting)
+        # Our updates that wait for the next tick, with their channels; and the time to which ticks are aligned.
+        self._updates: list[tuple[str, bytes]] = []
+        self._next_tick = CoalescedCall(self._scheduler, 0.0, self.send_updates)
+        self.phase = 0.0
         # Neighbours that may have lost gossip on a link to another peer, before that was withdrawn.
         self._outdated: set[Connection] = set()
         self._repair = CoalescedCall(self._scheduler, self._timing.repair_delay, self._repair_outdated)
@@ -235,6 +243,27 @@ class Channels:
     def broadcast(self, name: str, message: bytes) -> None:
         """Send along our own broadcast tree."""
         self._relay_broadcast(name, self._ourself, message)
+
+    def broadcast_update(self, name: str, message: bytes) -> None:
+        """Broadcast a change of our replicated state.
+
+        Waking a router costs more than a small update does. All origins of a sparse mesh therefore send at the same
+        ticks, and each router handles one burst.
+        """
+        if self._router.density.is_sparse or self._updates:
+            self._updates.append((name, message))
+            tick = self._timing.update_tick
+            self._next_tick.request(tick - (self._scheduler.now() - self.phase) % tick)
+        else:
+            self.broadcast(name, message)
+
+    def send_updates(self) -> None:
+        """Send the updates that wait for a tick."""
+        self._next_tick.cancel()
+        updates, self._updates = self._updates, []
+        for name, message in updates:
+            self.broadcast(name, message)
+        self._flush.run_now()
 
     def gossip_to_neighbours(self, name: str, message: bytes, exclude: PeerName | None) -> None:
         """Send a message to random neighbours, except `exclude`."""

@@ -202,7 +202,7 @@ class Replica(Generic[Content]):
         base = self.version
         self._set_version(base._replace(number=base.number + 1))
         self._repair.add_recent(self.channel.name, self.version)
-        self.channel.broadcast(self._codec.encode(Updates([Update(self.version, base.number, changes)])))
+        self.channel.broadcast_update(self._codec.encode(Updates([Update(self.version, base.number, changes)])))
 
     # --- receiving ---
 

@@ -81,6 +81,26 @@ def test_lost_broadcast_is_repaired_within_5_s(deaf) -> None:
     assert TIMING.repair_settle < mesh.measure_delay(address) < KNOWN_WITHIN_S
 
 
+@pytest.mark.parametrize(("sparse_above", "is_one_burst"), [(2, True), (100, False)], ids=["sparse", "small"])
+def test_updates_of_all_origins_arrive_in_one_burst_only_in_a_sparse_mesh(sparse_above, is_one_burst) -> None:
+    mesh, tick = Mesh(6, 3, sparse_above=sparse_above), TIMING.update_tick
+    mesh.clock.run(tick - mesh.clock.now() % tick)
+    for number in range(2, 6):
+        mesh.clock.call_later(tick * number / 7, partial(mesh.add_pod, number))
+    mesh.clock.run(2 * tick)
+    times = [mesh.arrived[1][address] for address in mesh.published]
+    assert (max(times) - min(times) < tick / 10) is is_one_burst
+    assert max(map(mesh.measure_delay, mesh.published)) < (tick if is_one_burst else tick / 10)
+
+
+def test_router_that_stops_sends_its_last_update_before_the_tick() -> None:
+    mesh = Mesh(6, 3)
+    address = mesh.add_pod(1)
+    mesh.network.nodes[1].router.say_goodbye()
+    mesh.clock.run(TIMING.update_tick / 10)
+    assert mesh.measure_delay(address) < TIMING.update_tick / 10
+
+
 def test_origin_that_changes_all_the_time_is_repaired_too() -> None:
     mesh = Mesh(5, 2)
     mesh.deaf = {3}

@@ -19,7 +19,7 @@ from fastdp.datapath import EbpfDataPath
 from fastdp.forwarder import VxlanDataPath
 from fastdp.inherited import stop_flooding
 from mesh.base.names import PeerName, format_peer_name
-from mesh.base.timers import Pacer
+from mesh.base.timers import Pacer, until_aligned_tick
 from mesh.nat.interfaces import DatagramPort
 from mesh.overlay.bindings import BindingTable
 from mesh.overlay.datapath_selection import DataPathSelection
@@ -185,7 +185,7 @@ class DataPaths:
         router, loop = self._service.router, self._context.loop
 
         def poll() -> None:
-            self._demand_poll = loop.call_later(self._service.timing.demand_poll, poll)
+            self._demand_poll = loop.call_later(until_aligned_tick(self._service.timing.demand_poll, time.time()), poll)
             for name in chain.take_relayed():
                 router.demands.on_relayed(name)
 
