@@ -165,6 +165,23 @@ def attach_named_container(testbed, number):
     return Endpoint(inside(container.namespace), name, testbed.address(number))
 
 
+def test_restarted_router_answers_a_node_to_which_it_has_no_link_yet():
+    with cluster(ipam=RANGE) as testbed, kubernetes(testbed, testbed.directory) as kube:
+        for number in (1, 2):
+            kube.add(number)
+
+        def is_answered(number):
+            query = "dig", "+tries=1", "+time=1", "-p6785", f"@{testbed.address(1)}", "none.weave.local"
+            return "status:" in run(*inside(testbed.underlay.host(number).namespace, *query), check=False)
+
+        old = kube.start(1, WEAVE_KUBE_DNS_NAMES="1")
+        wait_until("it knows the nodes", partial(is_answered, 2), SOON)
+        old.stop()
+        new = kube.start(1, WEAVE_KUBE_DNS_NAMES="1")
+        assert is_answered(2) and not is_answered(3)
+        assert new.report()["DNS"]["RefusedClients"] == [testbed.address(3)]
+
+
 def test_failed_successor_loses_no_frame_and_a_working_one_no_request():
     variables = {"WEAVE_KUBE_DNS_NAMES": "1", "WEAVE_PASSWORD": "secret"}
     with cluster(ipam=RANGE) as testbed, kubernetes(testbed, testbed.directory) as kube, ExitStack() as stack:

@@ -124,6 +124,11 @@ class Exposure(Component):
         return tuple(address for address in exposed if address not in self.records.list_presumed())
 
     @property
+    def nodes(self) -> frozenset[IPv4Address | IPv6Address]:
+        """The machines of the cluster, which are known from the start of a router that has run before."""
+        return self._rules.plan.nodes or frozenset()
+
+    @property
     def dns_address(self) -> IPv4Interface | None:
         """The bridge's address for the DNS server, from this process or an earlier one."""
         return self.records.dns

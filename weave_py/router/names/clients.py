@@ -1,8 +1,8 @@
 """Finds the networks whose DNS queries this host answers: its own, and those of containers on any of its bridges.
 
-The mesh's other hosts are served, too: on Kubernetes they send the queries of their pods, which they masquerade. A
-bridge that also has a network card, for example, is connected to other machines and is not served, unless it is the
-overlay's. `--dns-clients` adds networks.
+The mesh's other hosts and a cluster's machines are served, too: nodes send the queries of their pods, which they
+masquerade. A bridge that also has a network card, for example, is connected to other machines and is not served, unless
+it is the overlay's. `--dns-clients` adds networks.
 """
 
 import contextlib

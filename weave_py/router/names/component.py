@@ -10,13 +10,14 @@ At these addresses, the server leaves port 53 free for others; see `weave_py.rou
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import random
 import secrets
 import time
 from collections.abc import Iterable
 from functools import partial
-from ipaddress import IPv4Address, IPv4Interface, ip_address
+from ipaddress import IPv4Address, IPv4Interface, ip_address, ip_network
 
 from dns.clients import HostNetworks
 from dns.resolv_conf import UpstreamServer
@@ -98,8 +99,10 @@ class DnsComponent(Component):
         networks = ContainerNetworks(bridge, host, dns_log) if address is None or address[1] == DNS_PORT else None
 
         async def scan_networks() -> HostNetworks | None:
+            # The queries that have waited for a restart are read before the first link is up.
+            hosts = itertools.chain(list_mesh_hosts(router.topology), map(ip_network, exposure.nodes))
             try:
-                return await asyncio.to_thread(scan_client_networks, bridge, universe, list_mesh_hosts(router.topology))
+                return await asyncio.to_thread(scan_client_networks, bridge, universe, hosts)
             except OSError as error:
                 dns_log.warning("unable to read the networks of this host's clients: %s", error)
                 return None
