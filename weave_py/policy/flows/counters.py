@@ -34,6 +34,7 @@ _TUPLE_FIELDS = {
 _MASTER_TYPE = (0x8000 | 14).to_bytes(2, sys.byteorder)
 # The attribute CTA_PROTOINFO_TCP_STATE with the value TCP_CONNTRACK_ESTABLISHED.
 _TCP_ESTABLISHED = struct.pack("=HHB3x", 5, 1, 3)
+_FIRST_EPHEMERAL_PORT = 32768
 
 Baselines = dict[str, dict[bytes, int]]
 
@@ -135,7 +136,8 @@ class CounterReader:
 def list_tracked_flows(addresses: Collection[bytes], ages: ConnectionAges | None = None) -> list[Sighting]:
     """Return one sighting for each flow in the conntrack table that has one of these addresses. Raises NftError.
 
-    What a conntrack helper has admitted needs no rule, and is left out.
+    What a conntrack helper has admitted needs no rule, and is left out. A connection that is older than its entry, as
+    a kubelet's can be, has the server for its client if that sent the next segment. The ports then show the direction.
     """
     flows: dict[tuple[bytes, bytes, int, int], float] = {}
     per_source: Counter[bytes] = Counter()
@@ -154,9 +156,12 @@ def list_tracked_flows(addresses: Collection[bytes], ages: ConnectionAges | None
             fields = _TUPLE_FIELDS.get(int.from_bytes(message[_TUPLE_LENGTH], sys.byteorder))
             if fields and message[_TUPLE_LENGTH] + _MASTER_TYPE not in message:
                 source, destination, protocol, port = fields
-                add_flow(
-                    message[source], message[destination], message[protocol], int.from_bytes(message[port]), message
-                )
+                number = int.from_bytes(message[port])
+                if number >= _FIRST_EPHEMERAL_PORT and (entry := parse_entry(message)).is_picked_up:
+                    client, server = sorted((entry.original, entry.reply), key=lambda one: -one.source_port)
+                    add_flow(client.source, server.source, server.protocol, server.source_port)
+                else:
+                    add_flow(message[source], message[destination], message[protocol], number, message)
             elif (entry := parse_entry(message)).master is None:
                 add_flow(entry.original.source, entry.reply.source, entry.reply.protocol, entry.reply.source_port)
     now = time.time()

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import socket
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -9,6 +10,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from tests.namespaces import namespace, run, within
 from tests.weave_py.policy.cases import FIXTURES, PORT, Cluster, policy
 from tests.weave_py.policy.daemons import ALLOWED_CLIENT, DENIED_CLIENT, SERVER
 from tests.weave_py.policy.flows.samples import NOW, TCP, make_model, make_pod, pack
@@ -17,7 +19,7 @@ from tests.weave_py.policy.site import Probe, site
 from weave_py.policy.compiler import flow_counters
 from weave_py.policy.compiler.base_chains import Options
 from weave_py.policy.flows import recorder, storage
-from weave_py.policy.flows.counters import CounterReader, Sighting
+from weave_py.policy.flows.counters import CounterReader, Sighting, list_tracked_flows
 from weave_py.policy.flows.timing import TIMING
 from weave_py.policy.model.cluster import Model
 from weave_py.policy.problems import describe_problems
@@ -109,3 +111,20 @@ def test_full_sets_change_no_verdict_and_the_overflow_is_reported(monkeypatch: p
                 ]
         node.check()
         node.close()
+
+
+@pytest.mark.parametrize("first_sender", [0, 1])
+def test_connection_that_is_older_than_conntrack_is_listed_from_its_client(first_sender: int) -> None:
+    with namespace() as place:
+        run("ip", "-n", place, "link", "set", "lo", "up")
+        with (
+            within(place, lambda: socket.create_server(("127.0.0.2", 6443))) as listener,
+            within(place, lambda: socket.create_connection(("127.0.0.2", 6443))) as client,
+            listener.accept()[0] as server,
+        ):
+            rules = "table ip t { chain c { type filter hook input priority 0; ct state new accept; }; }"
+            run("ip", "netns", "exec", place, "nft", rules)
+            (client, server)[first_sender].send(b"x")
+            (server, client)[first_sender].recv(1)
+            (flow,) = within(place, lambda: list_tracked_flows({pack("127.0.0.1")}))
+    assert flow[:4] == (pack("127.0.0.1"), pack("127.0.0.2"), TCP, 6443)
