@@ -29,6 +29,7 @@ from weave_py.kubernetes.plugin.check.report import (
     ClusterCheck,
     compute_exit_code,
     evaluate_checks,
+    excuse_guarded_ports,
     format_checks,
 )
 from weave_py.kubernetes.plugin.diagnosis import NO_DIAGNOSIS
@@ -384,6 +385,14 @@ def test_row_that_lacks_some_paths_is_unknown() -> None:
     """A quota may allow node ports for only some of the Services."""
     row = evaluate(format_results(1).replace('"node-port"', '"other"') + format_results(2))["node port"]
     assert row.verdict is CheckVerdict.UNKNOWN and "not tested: a -> b" in row.summary
+
+
+def test_closed_ports_of_guarded_nodes_are_no_failure() -> None:
+    def find_exit_code(probe: str) -> int:
+        checks = evaluate(format_results(1, **{probe: "timed out"}) + format_results(2))
+        return compute_exit_code(excuse_guarded_ports(list(checks.values())))
+
+    assert [find_exit_code(probe) for probe in ("node-port", "host-port", "service")] == [3, 3, 1]
 
 
 def test_node_whose_pod_was_deleted_is_no_success() -> None:

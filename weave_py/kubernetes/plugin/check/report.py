@@ -54,9 +54,13 @@ class ClusterCheck:
 _Results = Mapping[tuple[str, str], Sequence[ProbeResult]]
 
 
-def report_checks(given: PluginInput, mesh: Object | None, version: str, *, is_standalone: bool) -> tuple[str, int]:
+def report_checks(
+    given: PluginInput, mesh: Object | None, version: str, *, is_standalone: bool, guards_nodes: bool
+) -> tuple[str, int]:
     """Return the output and the exit code of `kubectl weave check`. `version` is the newest router's release."""
     checks = evaluate_checks(given, mesh, version)
+    if guards_nodes:
+        checks = excuse_guarded_ports(checks)
     if is_standalone:
         checks = omit_routers(checks)
     return format_checks(checks), compute_exit_code(checks)
@@ -86,6 +90,18 @@ def evaluate_checks(given: PluginInput, mesh: Object | None, version: str) -> li
     if gaps := _list_gaps(given, findings, version):
         rows["coverage"] = ClusterCheck("coverage", CheckVerdict.UNKNOWN, "incomplete", gaps, DOCTOR)
     return [_evaluate_routers(given), links, _evaluate_pods(given, findings), *rows.values()]
+
+
+def excuse_guarded_ports(checks: Sequence[ClusterCheck]) -> list[ClusterCheck]:
+    """Adapt the table to policies for nodes, which may close their ports to the test pods on purpose."""
+    titles = PROBE_KINDS["node-port"].title, PROBE_KINDS["host-port"].title
+    remedy = "none if a policy for nodes closes these ports to pods; see: kubectl weave npc flows --denied"
+    return [
+        replace(row, verdict=CheckVerdict.UNKNOWN, remedy=remedy)
+        if row.title in titles and row.verdict is CheckVerdict.FAILED and not row.causes
+        else row
+        for row in checks
+    ]
 
 
 def omit_routers(checks: Sequence[ClusterCheck]) -> list[ClusterCheck]:

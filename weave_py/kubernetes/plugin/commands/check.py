@@ -60,7 +60,8 @@ def run(kubectl: Kubectl, invocation: Invocation) -> int:
         given = PluginInput(tuple(objects), (*states, *probes, *doctors))
         mesh = None if routers.is_standalone else _fetch_mesh(kubectl, router)
         version = routers.find_newest_version(doctors, timeout)
-        text, code = report_checks(given, mesh, version, is_standalone=routers.is_standalone)
+        guards = kubectl.attempt("get", "--output=name", "--namespace=weave-hosts", "networkpolicies").output
+        text, code = report_checks(given, mesh, version, is_standalone=routers.is_standalone, guards_nodes=bool(guards))
         print(text)
         return code
     finally:
