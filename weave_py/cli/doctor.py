@@ -2,8 +2,10 @@
 
 import os
 import sys
+import time
 from pathlib import Path
 
+from linux.sockets import list_ip_listeners
 from mesh.fwmark import set_mark
 from weave_py.cli.lifecycle import DEFAULT_PORT, find_db_prefix, has_router_died, is_unit_restarting
 from weave_py.router.bridge.find import find_bridge
@@ -16,9 +18,22 @@ from weave_py.shared.console.terminal import print_hint, print_result
 from weave_py.shared.console.timing import TIMING
 from weave_py.shared.runtime.check import CheckedHost
 from weave_py.shared.runtime.finding import choose_exit_code
+from weave_py.shared.runtime.report_types import Report
 from weave_py.shared.store.last_start import read_record
 
 _KUBERNETES_SUBJECTS = ("pods", "cluster", "policy")
+
+
+def _await_report(mesh_port: int) -> Report | None:
+    """Return the router's report, if it answers in time. During a planned restart, only the mesh's port stays open."""
+    deadline = time.monotonic() + TIMING.report_timeout
+    while True:
+        try:
+            return fetch_report(TIMING.report_timeout)
+        except CliError:
+            if time.monotonic() >= deadline or not list_ip_listeners("tcp", mesh_port):
+                return None
+        time.sleep(TIMING.start_poll_interval)
 
 
 def diagnose(
@@ -43,10 +58,7 @@ def diagnose(
         print("systemd is restarting the service: 'journalctl -u weave' shows why it has ended", file=sys.stderr)
 
     def run_checks() -> examine.CheckResult:
-        try:
-            report = fetch_report(TIMING.report_timeout)
-        except CliError:
-            report = None
+        report = _await_report(mesh_port)
         return examine.run_checks(
             CheckedHost(
                 report,

@@ -383,6 +383,20 @@ def test_subject_that_was_checked_in_part_gives_exit_code_3(
     assert "not checked: kernel (needs root" in capsys.readouterr().out
 
 
+@pytest.mark.parametrize("keeps_port", [True, False])
+def test_doctor_waits_for_a_router_that_keeps_its_port_in_a_restart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keeps_port: bool
+) -> None:
+    from weave_py.cli import doctor
+
+    run_all = Mock(return_value=CheckResult((), {}))
+    monkeypatch.setattr(doctor, "fetch_report", Mock(side_effect=[doctor.CliError("refused"), {}]))
+    monkeypatch.setattr(doctor, "list_ip_listeners", lambda protocol, port: keeps_port)
+    monkeypatch.setattr(doctor.examine, "run_checks", run_all)
+    doctor.diagnose(db_prefix=str(tmp_path / "weave"))
+    assert run_all.call_args.args[0].report == ({} if keeps_port else None)
+
+
 def test_fixes_report_their_outcomes() -> None:
     def fails() -> str:
         raise HostError("read-only file system")
@@ -455,6 +469,11 @@ def test_firewall_that_drops_dns_is_reported_until_it_is_configured() -> None:
         assert finding.remedy == "ufw allow in on weave to any port 53"
         iptables(place, NATIVE, *["-A", "ufw-user-input", "-i", "weave", "-p", "udp", "--dport", "53", "-j", "ACCEPT"])
         assert within(place, lambda: [*firewall.find_dropped_dns(CheckedHost({"DNS": {"TTL": 1}}))]) == []
+        node = CheckedHost({"DNS": {"Address": "192.0.2.1:6785"}})
+        (finding,) = within(place, lambda: [*firewall.find_dropped_dns(node)])
+        assert finding.remedy == "ufw allow in on weave to any port 6785"
+        iptables(place, NATIVE, *["-R", "ufw-user-input", "1", "-p", "udp", "--dport", "6785", "-j", "ACCEPT"])
+        assert within(place, lambda: [*firewall.find_dropped_dns(node)]) == []
 
 
 def test_firewall_that_blocks_peers_is_reported_until_it_is_configured() -> None:

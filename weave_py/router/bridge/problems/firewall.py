@@ -173,7 +173,7 @@ def find_dropped_dns(host: CheckedHost) -> Iterator[Finding]:
     base = next(filter(is_iptables_chain, list_foreign_chains(Hook.INPUT)), None)
     if base is None or (host.report is not None and not host.sections.get("DNS")):
         return
-    bridge = _find_query_bridge(host)
+    bridge, port = _find_query_bridge(host), _get_dns_port(host)
     with open_chain(base) as chain:
         if (trace := _trace_queries(host, chain, bridge)) is None:
             return
@@ -184,11 +184,11 @@ def find_dropped_dns(host: CheckedHost) -> Iterator[Finding]:
     if _jumps_to_ufw(trace.path):
         yield UFW_RULE_DROPS_DNS.describe(bridge=bridge)
     elif _jumps_to_ufw(trace.matched):
-        command = f"ufw allow in on {bridge} to any port 53"
+        command = f"ufw allow in on {bridge} to any port {port}"
         yield UFW_POLICY_DROPS_DNS.describe(bridge=bridge, remedy=command, fix=partial(_run_commands, command))
     else:
         remedy = drop.build_iptables_remedy(
-            base.name, *(f"-i {bridge} -p {name} --dport 53" for name in ("udp", "tcp"))
+            base.name, *(f"-i {bridge} -p {name} --dport {port}" for name in ("udp", "tcp"))
         )
         yield IPTABLES_DROPS_DNS.describe(bridge=bridge, remedy=remedy.text, fix=_build_fix(remedy))
 
@@ -207,8 +207,8 @@ def find_dropping_input_chains(host: CheckedHost) -> Iterator[Finding]:
             continue
         with open_chain(base) as chain:
             if trace := _trace_queries(host, chain, bridge := _find_query_bridge(host)):
-                drop = locate_drop(chain, trace.position, bridge)
-                remedy = drop.build_nft_remedy(f"iifname {bridge} meta l4proto {{ tcp, udp }} th dport 53")
+                drop, port = locate_drop(chain, trace.position, bridge), _get_dns_port(host)
+                remedy = drop.build_nft_remedy(f"iifname {bridge} meta l4proto {{ tcp, udp }} th dport {port}")
                 yield CHAIN_DROPS_DNS.describe(chain.name, remedy=remedy.text, fix=_build_fix(remedy))
 
 
@@ -252,7 +252,7 @@ def _trace_queries(host: CheckedHost, chain: Chain, bridge: str) -> Trace | None
     with contextlib.suppress(ValueError):
         address = IPv4Address(_get_dns_address(host))
         server = None if address.is_unspecified or address.is_loopback else address
-    return trace_inbound(chain, packets.build_queries(bridge, server, DNS_PORT))
+    return trace_inbound(chain, packets.build_queries(bridge, server, _get_dns_port(host)))
 
 
 def _describe_mesh_port(host: CheckedHost) -> MeshPort:
@@ -275,6 +275,12 @@ def _jumps_to_ufw(rules: Iterable[Rule]) -> bool:
 
 def _get_dns_address(host: CheckedHost) -> str:
     return host_of(host.sections.get("DNS", {}).get("Address") or "")
+
+
+def _get_dns_port(host: CheckedHost) -> int:
+    """Return the port that containers query. A node's server has one of its own."""
+    port = (host.sections.get("DNS", {}).get("Address") or "").rpartition(":")[2]
+    return int(port) if port.isdecimal() else DNS_PORT
 
 
 def _has_inbound(host: CheckedHost) -> bool:
