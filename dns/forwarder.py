@@ -23,15 +23,12 @@ from dns.cache import ResponseCache
 from dns.interfaces import DnsClient
 from dns.message import (
     AUTHENTIC_DATA,
-    AUTHORITATIVE,
     CHECKING_DISABLED,
     FORMERR,
     NOTIMP,
     NXDOMAIN,
     RCODE,
-    RECURSION_AVAILABLE,
     RECURSION_DESIRED,
-    REFUSED,
     SERVFAIL,
     TRUNCATED,
     TXT,
@@ -42,7 +39,14 @@ from dns.message import (
 )
 from dns.resolv_conf import UpstreamServer
 from dns.shares import Shares
-from dns.upstream_response import UpstreamResponse, failure_response, parse_response
+from dns.upstream_response import (
+    FAILURES,
+    UpstreamResponse,
+    declines_recursion,
+    failure_response,
+    matches_query,
+    parse_response,
+)
 from mesh.base.timers import Scheduler, Timer
 
 # A query without a response goes to the next server after this time. One timer checks all queries at each tick.
@@ -63,7 +67,6 @@ _PROBE_DOMAIN = b"\x10weave-loop-probe\0"
 MAX_WAITING = 1000
 MAX_TCP, MAX_TCP_PER_CLIENT = 256, 64
 MAX_TRANSMISSIONS = 6
-_FAILURES = (FORMERR, SERVFAIL, NOTIMP, REFUSED)
 _FORWARDED_FLAGS = RECURSION_DESIRED | AUTHENTIC_DATA | CHECKING_DISABLED
 _ID_AND_FLAGS = struct.Struct(">HH")
 _RANDOM_IDS = struct.Struct("256H")
@@ -100,6 +103,8 @@ class _Resolution:
     outstanding: dict[int, UpstreamServer]
     transmissions: int = 0
     tcp_exchanges: int = 0
+    # Whether a query has joined since the last transmission. It deserves one of its own: the server may be back.
+    has_new_waiter: bool = False
     # The servers that rejected its OPT record.
     rejected_edns: tuple[UpstreamServer, ...] = ()
     # The servers that sent only a referral.
@@ -181,12 +186,25 @@ class QueryForwarder:
             self._responded_at.clear()
             self._no_edns_until.clear()
             self._probe_at = self._now()
+            self._restart_misdirected()
 
     def set_zones(self, zones: Mapping[bytes, Sequence[UpstreamServer]]) -> None:
         """Ask only these servers about the names in their domains. The longest domain that matches applies."""
         if zones != self._zones:
             self._zones = zones
             self._cache.clear()
+            self._restart_misdirected()
+
+    def _restart_misdirected(self) -> None:
+        """Resolve again what waits for a former server, which has often been replaced because it does not answer."""
+        for resolution in list(self._resolutions.values()):
+            zone = self.find_zone(resolution.query.name)
+            if not set(resolution.servers).issubset(self.servers if zone is None else zone):
+                self._end_resolution(resolution)
+                while resolution.waiters:
+                    client, query, _ = waiter = resolution.waiters.pop()
+                    self._waiters.remove(client.address, waiter)
+                    self.resolve(query, client, SERVFAIL)
 
     def find_zone(self, name: bytes) -> Sequence[UpstreamServer] | None:
         """Return the servers of the domain of `set_zones` that has a name, or None."""
@@ -291,6 +309,8 @@ class QueryForwarder:
             self._transmit_query(resolution, servers[0], self._choose_id())
             if self._timer is None:
                 self._timer = self._scheduler.call_later(_TICK_S, self._on_tick)
+        else:
+            resolution.has_new_waiter = True
         waiter = client, query, resolution
         resolution.waiters.append(waiter)
         self._waiters.add(client.address, waiter)
@@ -336,6 +356,7 @@ class QueryForwarder:
 
     def _transmit_query(self, resolution: _Resolution, server: UpstreamServer, query_id: int) -> None:
         resolution.transmissions += 1
+        resolution.has_new_waiter = False
         resolution.outstanding[query_id] = server
         self._by_id[query_id] = resolution
         self._upstream.send(server, query_id, self._encode_query(resolution, server, query_id))
@@ -343,7 +364,8 @@ class QueryForwarder:
     def _retransmit_query(self, resolution: _Resolution, server: UpstreamServer | None = None) -> bool:
         """Query `server` again, or else the next one. Returns False if all were queried often enough."""
         count, servers = resolution.turns, resolution.servers
-        if resolution.transmissions >= MAX_TRANSMISSIONS or (server is None and count >= 2 * len(servers)):
+        is_exhausted = server is None and count >= 2 * len(servers) and not resolution.has_new_waiter
+        if is_exhausted or resolution.transmissions >= MAX_TRANSMISSIONS:
             return False
         server = server or servers[count % len(servers)]
         # A retransmission keeps its ID and port, since a second pair would double the chance of a spoofed response.
@@ -363,7 +385,7 @@ class QueryForwarder:
         resolution = self._by_id.get(query_id)
         if resolution is None:
             return
-        if not _matches_query(datagram, query_id, resolution.query):
+        if not matches_query(datagram, query_id, resolution.query):
             self._counts["reply-mismatch"] += 1
             return
         server = self._release_id(query_id)
@@ -399,7 +421,7 @@ class QueryForwarder:
             resolution.tcp_exchanges -= 1
             if self._resolutions.get(resolution.key) is not resolution:
                 return
-            if message is None or not _matches_query(message, query_id, resolution.query):
+            if message is None or not matches_query(message, query_id, resolution.query):
                 if truncated[6:8] == _NO_ANSWERS and resolution.has_other_servers:
                     self._counts["upstream-failures"] += 1
                     self._fail_over(resolution)
@@ -416,14 +438,14 @@ class QueryForwarder:
         try:
             response = parse_response(message, 12 + len(resolution.query.question) * message[5])
         except MessageError:
-            if message[3] & RCODE not in _FAILURES:
+            if message[3] & RCODE not in FAILURES:
                 self._counts["malformed-replies"] += 1
                 self._fail_over(resolution)
                 return
             # Old servers reject a query by returning its header, with counts of records that are not there.
             response = failure_response(message[3] & RCODE)
         # Extended RCODEs concern our OPT record, not the client's.
-        if response.rcode in _FAILURES or response.rcode > RCODE:
+        if response.rcode in FAILURES or response.rcode > RCODE:
             self._counts["upstream-failures"] += 1
             resolution.rcode = SERVFAIL if response.rcode > RCODE else response.rcode
             if response.rcode in (FORMERR, NOTIMP) and not response.edns and self._uses_edns(resolution, server):
@@ -432,7 +454,7 @@ class QueryForwarder:
                     return
             self._fail_over(resolution)
             return
-        if _declines_recursion(message, response, resolution.query):
+        if declines_recursion(message, response, resolution.query):
             resolution.referred += (server,)
             # If another server fails, clients must get its error, after which they try again.
             if any(other not in resolution.referred for other in resolution.servers):
@@ -498,21 +520,3 @@ class QueryForwarder:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-
-
-def _declines_recursion(message: bytes, response: UpstreamResponse, query: Query) -> bool:
-    """Whether a server without recursion has referred to others, or has denied a name without authority."""
-    # A negative response has a TTL from its SOA record, and a referral has none (RFC 2308 §2.2).
-    if response.ttl or response.counts[0] or not query.flags & RECURSION_DESIRED:
-        return False
-    return not _ID_AND_FLAGS.unpack_from(message)[1] & (AUTHORITATIVE | RECURSION_AVAILABLE)
-
-
-def _matches_query(message: bytes, query_id: int, query: Query) -> bool:
-    """Whether a message is a response with this ID and question. Its case may differ, and an error may omit it."""
-    if len(message) < 12 or message[0] << 8 | message[1] != query_id or message[2] & 0xF8 != 0x80 or message[4]:
-        return False
-    if message[5] != 1:
-        return not message[5] and message[3] & RCODE in _FAILURES
-    question = message[12 : 12 + len(query.question)]
-    return question == query.question or (question[:-4].lower(), question[-4:]) == (query.name, query.question[-4:])

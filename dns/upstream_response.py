@@ -15,6 +15,7 @@ _TTL = struct.Struct(">I")
 _RECORD_BYTES = message.RECORD.size
 _PASSED_FLAGS = 0xFFFF & ~(message.OPCODE | message.RECURSION_DESIRED | message.CHECKING_DISABLED)
 _CLIENT_FLAGS = message.RECURSION_DESIRED | message.CHECKING_DISABLED
+FAILURES = (message.FORMERR, message.SERVFAIL, message.NOTIMP, message.REFUSED)
 # The longest time for which a response is cached, whatever its TTL. Failures are cached as well (RFC 9520 §3.2).
 _MAX_TTL_S, _MAX_NEGATIVE_TTL_S, _FAILURE_TTL_S = 300, 30, 1
 
@@ -123,3 +124,21 @@ def parse_response(datagram: bytes, start: int) -> UpstreamResponse:
     return UpstreamResponse(
         flags, rcode, counts, datagram[start:end], ttl_offsets, answer_ends, additional_start, min_ttl, edns
     )
+
+
+def declines_recursion(datagram: bytes, response: UpstreamResponse, query: Query) -> bool:
+    """Whether a server without recursion has referred to others, or has denied a name without authority."""
+    # A negative response has a TTL from its SOA record, and a referral has none (RFC 2308 §2.2).
+    if response.ttl or response.counts[0] or not query.flags & message.RECURSION_DESIRED:
+        return False
+    return not message.HEADER.unpack_from(datagram)[1] & (message.AUTHORITATIVE | message.RECURSION_AVAILABLE)
+
+
+def matches_query(datagram: bytes, query_id: int, query: Query) -> bool:
+    """Whether a message is a response with this ID and question. Its case may differ, and an error may omit it."""
+    if len(datagram) < 12 or datagram[0] << 8 | datagram[1] != query_id or datagram[2] & 0xF8 != 0x80 or datagram[4]:
+        return False
+    if datagram[5] != 1:
+        return not datagram[5] and datagram[3] & message.RCODE in FAILURES
+    question = datagram[12 : 12 + len(query.question)]
+    return question == query.question or (question[:-4].lower(), question[-4:]) == (query.name, query.question[-4:])

@@ -313,6 +313,32 @@ def test_cache_is_flushed_when_the_servers_change() -> None:
     assert net.ask("b.example.com").reply.header.rcode == 2
 
 
+@pytest.mark.parametrize("as_zone", [False, True])
+def test_waiting_query_moves_to_the_server_that_replaces_a_silent_one(as_zone: bool) -> None:
+    net = ForwarderHarness(ONE)
+    client = net.ask()
+    net.sent.clear()
+    if as_zone:
+        net.forwarder.set_zones({b"\0": [TWO]})
+    else:
+        net.forwarder.set_servers([TWO])
+    assert net.asked() == [TWO]
+    net.answer("a.example.com 60 A 10.1.2.3")
+    assert client.reply.rr and not net.ports and not net.forwarder.pending
+
+
+def test_query_that_joins_after_an_outage_is_sent_again() -> None:
+    net = ForwarderHarness(ONE)
+    first = net.ask()
+    net.clock.run(2.5)
+    net.sent.clear()
+    second = net.ask()
+    net.clock.run(2.0)
+    assert net.asked() == [ONE]
+    net.answer("a.example.com 60 A 10.1.2.3")
+    assert first.reply.rr and second.reply.rr
+
+
 def test_response_with_records_after_its_opt_stays_valid() -> None:
     query = DNSRecord.question("a.example.com")
     reply = query.reply()
