@@ -110,6 +110,8 @@ class AccessController:
         await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(job()) for job in (self._controller.run, self._monitor.run)]
+            # A commit needs the running controller, and a waiting request may get there without ever yielding.
+            await asyncio.sleep(0)
             while (line := await reader.readline()).endswith(b"\n"):
                 request = json.loads(line)
                 response = list(self._monitor.latest.values()) if "ask" in request else await self._update(request)

@@ -14,6 +14,15 @@ from tests.namespaces import namespace, within
 pytestmark = pytest.mark.release
 
 RULES = "allow * -> *,192.168.7.0/24,exit tcp:22 udp:1-9\nallow container:db@one -> one *"
+# In the package's Python, `to_thread` does not yield if its thread has already finished.
+WITHOUT_WAITING = """
+import asyncio, runpy, sys
+lines = iter([*sys.stdin.buffer, b""])
+async def read_line(reader): return next(lines)
+async def call(function, *arguments, **keywords): return function(*arguments, **keywords)
+asyncio.StreamReader.readline, asyncio.to_thread = read_line, call
+runpy.run_module("weave_py.hosts.access.npc", run_name="__main__")
+"""
 
 
 @pytest.fixture
@@ -40,6 +49,15 @@ def test_kernel_takes_the_rules_of_each_mode_and_a_new_container(netns):
     # Operators save and restore the whole ruleset.
     saved = run(*inside(netns, "nft", "list ruleset"))
     subprocess.run(inside(netns, "nft", "--check", "-f", "-"), input=f"flush ruleset\n{saved}", text=True, check=True)
+
+
+def test_first_request_is_committed_if_neither_the_input_nor_a_thread_makes_it_wait(netns):
+    run_ip(netns, "link add weave up type bridge", "address add 10.32.0.1/12 dev weave")
+    request = {"addresses": {}, "rules": [1, "enforce", RULES], "hosts": {1: ["one"]}, "routed": []}
+    command = inside(netns, sys.executable, "-c", WITHOUT_WAITING, "weave", "1")
+    result = subprocess.run(command, input=f"{json.dumps(request)}\n", capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stderr) == (0, "")
+    assert json.loads(result.stdout)["committed"]
 
 
 @pytest.mark.parametrize("size", [4, 16])
