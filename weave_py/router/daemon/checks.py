@@ -75,8 +75,9 @@ CHECKS: tuple[Check, ...] = (
     # Among equal symptoms the first one is shown, and an absent host says more than its address.
     Check("connections", addresses.find_absent_servers, router=True, links=True),
     Check("ring", addresses.find_ring_problems, router=True, links=True),
-    Check("connections", mesh.find_failed_connections, router=True, links=True),
+    # Frames over TCP say more than the spare connections beside them, which stay pending.
     Check("connections", paths.find_blocked_udp, router=True, links=True),
+    Check("connections", mesh.find_failed_connections, router=True, links=True),
     Check("connections", paths.find_nat_relays, router=True, links=True),
     Check("connections", paths.find_lossy_links, router=True, links=True),
     Check("connections", paths.find_older_peers, router=True),

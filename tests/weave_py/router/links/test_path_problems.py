@@ -49,6 +49,13 @@ def test_each_kind_of_detour_has_one_finding(row, path, findings):
     assert [f"{found['Severity']} {found['What']}" for found in examine(make_report(row, path))["Findings"]] == findings
 
 
+def test_pending_spare_connection_does_not_hide_the_frames_over_tcp():
+    other = {"Peer": "00:00:00:00:00:03", "NickName": "hub", "Address": "10.0.0.3:6783"}
+    report = make_report(ESTABLISHED._replace(state="pending"), WITHDRAWN, make_path("tcp", Reason="no UDP", **other))
+    (finding,) = examine(report)["Findings"]
+    assert finding["What"] == "frames to hub go over TCP, which is slow: no UDP; also affected: b"
+
+
 def test_relayed_office_is_no_error_at_its_public_or_private_addresses():
     sites = Sites()
     hub, office, laptop = sites.start_star(Nat.PORT_PRESERVING, Nat.SYMMETRIC)
