@@ -34,6 +34,10 @@ class EngineError(Exception):
     """The engine does not answer, or refuses the request. The text is one line."""
 
 
+class EngineStoppedError(EngineError):
+    """systemd stops the engine, or has stopped it."""
+
+
 class ObjectNotFoundError(EngineError):
     """The engine does not know the requested object."""
 
@@ -217,7 +221,7 @@ class Engine:
             query = asyncio.to_thread(systemd.would_start_service, self._path, "docker.socket", "docker.service")
             self._unit_query = asyncio.create_task(query)
         if await asyncio.shield(self._unit_query):
-            raise EngineError(f"no Docker engine answers at {self._path}: docker.service is stopped")
+            raise EngineStoppedError(f"no Docker engine answers at {self._path}: docker.service is stopped")
 
 
 async def _receive_more(reader: asyncio.StreamReader, response: ResponseParser) -> None:

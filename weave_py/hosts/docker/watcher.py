@@ -15,7 +15,13 @@ from typing import Any
 
 from linux.netlink.links import is_name_in_use
 from mesh.base.notices import Notices
-from weave_py.hosts.docker.engine import Engine, EngineError, ObjectNotFoundError, ResponseTooLargeError
+from weave_py.hosts.docker.engine import (
+    Engine,
+    EngineError,
+    EngineStoppedError,
+    ObjectNotFoundError,
+    ResponseTooLargeError,
+)
 from weave_py.hosts.docker.errors import AddressUnavailableError
 from weave_py.hosts.docker.events import EngineEvent
 from weave_py.hosts.docker.health import ContainerHealth
@@ -273,7 +279,8 @@ class _JobRunner:
                 self._log.warning("Docker's container %.12s is ignored: %s; shorten its labels", key, error)
             except (EngineError, AddressUnavailableError) as error:
                 failures += 1
-                if failures == 1:
+                # A stopping engine still sends events, as in each shutdown of the host.
+                if failures == 1 and not isinstance(error, EngineStoppedError):
                     self._log.warning("%s; trying again", error)
                 await asyncio.sleep(TIMING.job_retry.delay(failures))
                 self._requested.add(key)

@@ -15,7 +15,7 @@ from tests.weave_py.hosts.docker.stand_in import identifier, running, stand_in, 
 from tests.weave_py.router.containers.simulated_host import create_table
 from weave_py.hosts.docker import watcher
 from weave_py.hosts.docker.attacher import Attacher
-from weave_py.hosts.docker.engine import EngineError
+from weave_py.hosts.docker.engine import EngineError, EngineStoppedError
 from weave_py.hosts.docker.running import RunningContainers
 from weave_py.router.bridge.ports.attach import Attachment
 
@@ -244,3 +244,16 @@ async def test_reverse_lookup_on_any_host_gives_the_host_name(engine, is_stored)
         for server in (node, peer):
             response = DNSRecord.parse(await send_query(server, make_query("1.0.32.10.in-addr.arpa", "PTR")))
             assert [str(record.rdata) for record in response.rr] == [WEB]
+
+
+@pytest.mark.parametrize(("error", "warnings"), [(EngineError, 1), (EngineStoppedError, 0)])
+async def test_failed_job_is_repeated_and_warns_unless_the_engine_was_stopped(engine, caplog, error, warnings):
+    attempts = []
+
+    async def fail(engine):
+        attempts.append(engine)
+        raise error("no answer")
+
+    async with watching(engine, connected=[fail]):
+        await until(lambda: len(attempts) > 1)
+    assert caplog.messages.count("no answer; trying again") == warnings
