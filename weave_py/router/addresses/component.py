@@ -208,7 +208,8 @@ class IpamComponent(Component):
         return TIMING.ring_poll_waiting if waiting or self._no_masq_local else TIMING.ring_poll
 
     async def _apply_ring(self) -> None:
-        if not self.service.ready:
+        # During `weave reset`, our addresses would seem to be another host's.
+        if not self.service.ready or self.service.has_left:
             return
         if self._store.lost is not None and not self.service.report()["PendingClaims"]:
             await asyncio.to_thread(self._store.clear_lost)

@@ -150,6 +150,10 @@ class Ipam:
         return self._commits.error
 
     @property
+    def has_left(self) -> bool:
+        return self._allocator.shutting_down
+
+    @property
     def ready(self) -> bool:
         """Whether there is a ring."""
         return self._sender is not None and bool(self._allocator.ledger.ring)

@@ -59,3 +59,13 @@ async def test_addresses_found_at_a_start_with_a_full_disk_are_not_allocated_lat
         journal.trouble = None
         assert str(await ipam.allocate("late")) == "10.32.0.3/24"
         await until(lambda: journal.owned.keys() == {"web", "db", "late"})
+
+
+async def test_router_that_has_left_the_ring_changes_nothing_on_its_host() -> None:
+    async with hub("consensus=1") as made:
+        ipam = made.peers[1]
+        await ipam.allocate("c1")
+        await ipam.shut_down()
+        assert ipam.ready
+        # This component has nothing that it could change.
+        await IpamComponent._apply_ring(SimpleNamespace(service=ipam))
