@@ -56,6 +56,16 @@ def test_pending_spare_connection_does_not_hide_the_frames_over_tcp():
     assert finding["What"] == "frames to hub go over TCP, which is slow: no UDP; also affected: b"
 
 
+@pytest.mark.parametrize(
+    ("is_given", "peer", "count"), [(False, "", 0), (True, "", 1), (False, "00:00:00:00:00:02", 1)]
+)
+def test_address_that_was_only_discovered_is_no_error_after_its_peer_has_left(is_given, peer, count):
+    report = make_report(FAILED) | {
+        "FailedTargets": {FAILED.address: {"Peer": peer, "NickName": "", "Given": is_given}}
+    }
+    assert len(list(find_failed_connections(CheckedHost(report)))) == count
+
+
 def test_relayed_office_is_no_error_at_its_public_or_private_addresses():
     sites = Sites()
     hub, office, laptop = sites.start_star(Nat.PORT_PRESERVING, Nat.SYMMETRIC)
