@@ -52,6 +52,8 @@ from mesh.base.timers import Scheduler, Timer
 # A query without a response goes to the next server after this time. One timer checks all queries at each tick.
 _RETRANSMIT_S = 1.0
 _TICK_S = 0.25
+# A server gets at most three queries (RFC 9520 §3.1). The last round waits longer, so that it outlasts a failover.
+_ROUNDS, _LAST_ROUND_WAIT_S = 3, 2.0
 # How long a server that timed out is queried last, and one that rejected EDNS is queried without it.
 _SLOW_SERVER_S = 10.0
 _NO_EDNS_S = 60.0
@@ -103,8 +105,6 @@ class _Resolution:
     outstanding: dict[int, UpstreamServer]
     transmissions: int = 0
     tcp_exchanges: int = 0
-    # Whether a query has joined since the last transmission. It deserves one of its own: the server may be back.
-    has_new_waiter: bool = False
     # The servers that rejected its OPT record.
     rejected_edns: tuple[UpstreamServer, ...] = ()
     # The servers that sent only a referral.
@@ -309,8 +309,6 @@ class QueryForwarder:
             self._transmit_query(resolution, servers[0], self._choose_id())
             if self._timer is None:
                 self._timer = self._scheduler.call_later(_TICK_S, self._on_tick)
-        else:
-            resolution.has_new_waiter = True
         waiter = client, query, resolution
         resolution.waiters.append(waiter)
         self._waiters.add(client.address, waiter)
@@ -356,7 +354,6 @@ class QueryForwarder:
 
     def _transmit_query(self, resolution: _Resolution, server: UpstreamServer, query_id: int) -> None:
         resolution.transmissions += 1
-        resolution.has_new_waiter = False
         resolution.outstanding[query_id] = server
         self._by_id[query_id] = resolution
         self._upstream.send(server, query_id, self._encode_query(resolution, server, query_id))
@@ -364,8 +361,7 @@ class QueryForwarder:
     def _retransmit_query(self, resolution: _Resolution, server: UpstreamServer | None = None) -> bool:
         """Query `server` again, or else the next one. Returns False if all were queried often enough."""
         count, servers = resolution.turns, resolution.servers
-        is_exhausted = server is None and count >= 2 * len(servers) and not resolution.has_new_waiter
-        if is_exhausted or resolution.transmissions >= MAX_TRANSMISSIONS:
+        if resolution.transmissions >= MAX_TRANSMISSIONS or (server is None and count >= _ROUNDS * len(servers)):
             return False
         server = server or servers[count % len(servers)]
         # A retransmission keeps its ID and port, since a second pair would double the chance of a spoofed response.
@@ -505,8 +501,9 @@ class QueryForwarder:
                 self._deliver_response(resolution, failure_response(resolution.rcode), now)
             elif now >= resolution.retransmit_at:
                 self._mark_silent_servers(resolution)
-                resolution.retransmit_at = now + _RETRANSMIT_S
                 self._retransmit_query(resolution)
+                is_last_next = resolution.turns == (_ROUNDS - 1) * len(resolution.servers)
+                resolution.retransmit_at = now + (_LAST_ROUND_WAIT_S if is_last_next else _RETRANSMIT_S)
         self._timer = self._scheduler.call_later(_TICK_S, self._on_tick) if self._resolutions else None
 
     def _mark_silent_servers(self, resolution: _Resolution) -> None:

@@ -327,10 +327,10 @@ def test_waiting_query_moves_to_the_server_that_replaces_a_silent_one(as_zone: b
     assert client.reply.rr and not net.ports and not net.forwarder.pending
 
 
-def test_query_that_joins_after_an_outage_is_sent_again() -> None:
+def test_queries_outlast_an_outage_of_three_seconds() -> None:
     net = ForwarderHarness(ONE)
     first = net.ask()
-    net.clock.run(2.5)
+    net.clock.run(2.9)
     net.sent.clear()
     second = net.ask()
     net.clock.run(2.0)
@@ -424,8 +424,8 @@ def test_server_counts_as_silent_from_three_unanswered_names_until_it_answers() 
 RECORD = "a.example.com 60 A 10.1.2.3"
 
 
-@pytest.mark.parametrize(("server_count", "transmissions"), [(1, 2), (2, 4), (4, 6)])
-def test_silent_servers_get_a_query_twice_and_six_times_in_all(server_count: int, transmissions: int) -> None:
+@pytest.mark.parametrize(("server_count", "transmissions"), [(1, 3), (2, 6), (4, 6)])
+def test_silent_servers_get_a_query_three_times_and_six_times_in_all(server_count: int, transmissions: int) -> None:
     harness = ForwarderHarness(*(UpstreamServer(f"192.0.2.{n + 1}") for n in range(server_count)), timeout=20.0)
     harness.ask()
     harness.clock.run(30)
