@@ -33,6 +33,10 @@ class RenegotiationError(MeshError):
     """One end has changed what it announces, so the handshake is repeated at once. That is no failure."""
 
 
+class DuplicateError(MeshError):
+    """Both peers have dialled, and the other connection stays. That is no failure."""
+
+
 class GoodbyeError(MeshError):
     """The peer's router has announced that it stops, or that it gives up an idle link. That is no failure."""
 

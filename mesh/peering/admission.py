@@ -9,7 +9,7 @@ Source: docs/protocol/handshake.md, "Adding a connection".
 """
 
 from mesh.base.config import Limits, MeshConfig
-from mesh.base.errors import MeshError, MeshFullError
+from mesh.base.errors import DuplicateError, MeshError, MeshFullError
 from mesh.base.interfaces import ConnectionEvents, ConnectionParams, Overlay, OverlayError
 from mesh.base.names import peer_label
 from mesh.session.connection import Connection
@@ -56,7 +56,8 @@ def is_abandoned(existing: Connection, connection: Connection, silent_since: flo
 
 def check_duplicate(connection: Connection, existing: Connection, ours: PeerEntry, *, stalled: bool) -> None:
     """Close the existing connection to the same peer if it loses. Raises MeshError if the new one does."""
-    error = MeshError(f"Multiple connections to {connection.label} added to {peer_label(ours.name, ours.nickname)}")
+    ourselves = peer_label(ours.name, ours.nickname)
+    error: MeshError = DuplicateError(f"Multiple connections to {connection.label} added to {ourselves}")
     keep_existing, keep_new = break_tie(existing.uid, connection.uid)
     if existing.punched != connection.punched:
         keep_existing, keep_new = connection.punched, existing.punched

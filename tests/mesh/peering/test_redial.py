@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from mesh.base.config import LIMITS, MeshConfig
-from mesh.base.errors import MeshError, RenegotiationError
+from mesh.base.errors import DuplicateError, MeshError, RenegotiationError
 from mesh.base.names import PeerName
 from mesh.password_changes import encrypt_connections
 from mesh.peering.admission import REPLACES_FEATURE, check_duplicate, check_room
@@ -136,7 +136,7 @@ def test_redial_needs_a_lower_uid_only_if_the_peer_may_hold_the_connection(ended
 def test_connection_with_a_higher_uid_wins_only_as_a_replacement(replaces, old_key, new_key, wins: bool) -> None:
     old = Mock(uid=5, punched=False, session_key=old_key)
     new = Mock(uid=6, punched=False, session_key=new_key, features=Mock(raw={REPLACES_FEATURE: replaces}))
-    with nullcontext() if wins else pytest.raises(MeshError, match="Multiple connections"):
+    with nullcontext() if wins else pytest.raises(DuplicateError, match="Multiple connections"):
         check_duplicate(new, old, Network().add(1).router.topology.ourself, stalled=replaces == "stalled")
     assert old.close.called == wins
 

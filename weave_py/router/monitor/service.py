@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from linux.background import BackgroundJob
 from mesh.base.config import LIMITS
 from mesh.base.counters import RefusalReason
-from mesh.base.errors import GoodbyeError
+from mesh.base.errors import DuplicateError, GoodbyeError
 from mesh.base.interfaces import GossipError
 from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
 from mesh.base.rate_limit import SourceLimiter
@@ -128,7 +128,7 @@ class MeshMonitor:
         self._link_errors: dict[str, str] = {}
         # The last entry of each node that is shown. Readers compare entries by identity.
         self._entries: dict[PeerName, PeerEntry] = {}
-        # The peers whose last link ended with their goodbye.
+        # The peers whose last link ended by plan.
         self._stopped_peers: set[str] = set()
         self.echoes = RoundTripMeter(sources.service.router, self.store, self.collector, self._send_message, clock)
         self._next_echo = self._next_measure = 0.0
@@ -178,13 +178,13 @@ class MeshMonitor:
 
     def _on_link_ended(self, name: PeerName, error: Exception) -> None:
         self._link_errors.setdefault(format_peer_name(name), wire.truncate_text(str(error)))
-        if isinstance(error, GoodbyeError) and len(self._stopped_peers) < LIMITS.peers:
+        if isinstance(error, GoodbyeError | DuplicateError) and len(self._stopped_peers) < LIMITS.peers:
             self._stopped_peers.add(format_peer_name(name))
         else:
             self._stopped_peers.discard(format_peer_name(name))
 
     def has_stopped_by_plan(self, name: str) -> bool:
-        """Whether the last link to the peer with this formatted name ended with its goodbye."""
+        """Whether the last link to the peer with this formatted name ended with its goodbye, or for a duplicate."""
         return name in self._stopped_peers
 
     def is_in_mesh(self, name: str) -> bool:

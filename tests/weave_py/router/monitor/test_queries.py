@@ -15,6 +15,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from mesh.base.errors import DuplicateError, GoodbyeError, MeshError
 from mesh.base.names import PeerName, format_peer_name
 from tests.weave_py.router.monitor.synthetic import RecordingChannel, SyntheticMesh
 from weave_py.router.monitor import paths, ping, probe, readers, routes, service, wire
@@ -50,6 +51,13 @@ def make_view() -> tuple[service.MeshMonitor, RecordingChannel]:
     replica: Any = SimpleNamespace(channel=channel)
     view.replica = replica
     return view, channel
+
+
+@pytest.mark.parametrize(("error", "is_planned"), [(GoodbyeError, True), (DuplicateError, True), (MeshError, False)])
+def test_link_ends_by_plan_with_a_goodbye_or_for_a_duplicate(error: type[MeshError], is_planned: bool) -> None:
+    view, _ = make_view()
+    view._on_link_ended(PeerName(2), error("ended"))
+    assert view.has_stopped_by_plan(format_peer_name(PeerName(2))) == is_planned
 
 
 async def test_event_streams_are_limited_per_source_and_client_class() -> None:
