@@ -340,10 +340,10 @@ def test_pods_overlap_only_if_they_fit_on_a_full_node_or_the_user_asks(
 @pytest.mark.parametrize(
     ("name", "variable"), [("weave", "WEAVE_STARTED_FILE"), ("weave-npc", "WEAVE_NPC_STARTED_FILE")]
 )
-def test_startup_probe_tests_the_file_of_its_own_container(name: str, variable: str) -> None:
+def test_startup_probe_waits_for_the_file_of_its_own_container(name: str, variable: str) -> None:
     objects = render({})
     command = get_container(objects, name)["startupProbe"]["exec"]["command"]
-    assert command == ["test", "-e", get_variables(objects, name)[variable]]
+    assert command == ["sh", "-c", f"until test -e {get_variables(objects, name)[variable]}; do sleep 0.5; done"]
 
 
 def test_without_network_policy_the_controller_removes_its_rules() -> None:

@@ -152,11 +152,12 @@ spec:
             - {name: metrics, containerPort: 6782, protocol: TCP}
           {{- end }}
           # This passes once the router has taken over. Until then, the node's old pod answers on the ports.
+          # It waits by itself, since each failure would be a Warning Event.
           startupProbe:
-            exec: {command: [test, -e, /dev/weave-started]}
-            timeoutSeconds: 5
+            exec: {command: [sh, -c, "until test -e /dev/weave-started; do sleep 0.5; done"]}
+            timeoutSeconds: 60
             periodSeconds: 2
-            failureThreshold: 120
+            failureThreshold: 4
           readinessProbe:
             httpGet: {host: 127.0.0.1, port: 6784, path: "/status?ready"}
             periodSeconds: 10
@@ -216,10 +217,10 @@ spec:
           {{- end }}
           # This passes once it has compiled the policies. The old pod enforces them until it ends.
           startupProbe:
-            exec: {command: [test, -e, /dev/shm/weave-npc-started]}
-            timeoutSeconds: 5
+            exec: {command: [sh, -c, "until test -e /dev/shm/weave-npc-started; do sleep 0.5; done"]}
+            timeoutSeconds: 60
             periodSeconds: 2
-            failureThreshold: 150
+            failureThreshold: 5
           readinessProbe:
             httpGet: {host: 127.0.0.1, port: 6781, path: "/metrics?ready"}
             periodSeconds: 10
