@@ -71,7 +71,7 @@ class Reader:
 
     def _run_command(self, command: str) -> str:
         node = self._cluster.nodes[0]
-        command = re.sub(r"\bNODE\b", node.name, command.replace("REGISTRY", REGISTRY))
+        command = re.sub(r"\bNODE\b", node.name, command.replace("REGISTRY", REGISTRY).replace("REVISION", "1"))
         if " exec " in command:
             await_network(self._cluster)
         if re.search(r"\bPOD\b", command):
