@@ -43,8 +43,20 @@ def test_other_499_nodes_are_examined_while_one_hangs(empty: StandIn) -> None:
     empty.answer("doctor", answer)
     empty.answer("pod0", hang)
     code, output, _ = empty.run("doctor")
-    assert (code, len(empty.calls)) == (3, 504)
+    assert (code, len(empty.calls)) == (3, 506)
     assert "did not run: no answer\n        on: m0\n" in output and "checked: 499 of 500 nodes" in output
+
+
+def test_doctor_that_ends_with_its_pod_is_repeated_in_the_new_one(empty: StandIn) -> None:
+    add_nodes(empty, 1)
+
+    def replace_pod() -> Result:
+        empty.objects.pop()
+        empty.add_router("new", "m0")
+        return Result(137)
+
+    empty.answer("doctor pod0", replace_pod)
+    assert empty.run("doctor")[:2] == (0, "checked: 1 of 1 node; no findings\n")
 
 
 def test_pods_of_weave_net_share_one_warning_and_get_no_other_command(empty: StandIn) -> None:

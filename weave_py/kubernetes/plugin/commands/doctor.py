@@ -15,6 +15,7 @@ from weave_py.kubernetes.plugin.diagnosis import (
 from weave_py.kubernetes.plugin.gateways import find_deployment
 from weave_py.kubernetes.plugin.invocation import Invocation
 from weave_py.kubernetes.plugin.objects import PluginError, serves_names
+from weave_py.kubernetes.plugin.plugin_input import RUNNING_STATES
 from weave_py.kubernetes.plugin.room import NO_ROOM, has_surge, list_full_nodes
 from weave_py.kubernetes.plugin.routers import Routers
 from weave_py.kubernetes.plugin.terminal import warn
@@ -37,6 +38,12 @@ def run(kubectl: Kubectl, invocation: Invocation) -> int:
         with CoreDns(kubectl, config_map).forward_clusterset():
             pass
     nodes = routers.run_doctors(routers.selected, timeout, fix=fix)
+    if failed := [routers.by_node[one.name] for one in nodes if one.detail in RUNNING_STATES and not one.document]:
+        # A doctor ends with its pod, which a rollout may have replaced meanwhile.
+        current = Routers(kubectl, invocation).by_node
+        successors = [new for old in failed if (new := current.get(old.node, old)).pod_name != old.pod_name]
+        repeated = {one.name: one for one in routers.run_doctors(successors, timeout, fix=fix)}
+        nodes = [repeated.get(one.name, one) for one in nodes]
     diagnosis = merge_diagnoses(nodes, routers.find_newest_version(nodes, timeout), routers.program)
     if has_surge(routers.daemonset):
         _examine_room(kubectl, routers, diagnosis, timeout)
