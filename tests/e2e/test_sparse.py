@@ -70,16 +70,16 @@ def is_direct(testbed: Cluster, one: int, other: int, path: str) -> bool:
 
 
 @contextlib.contextmanager
-def expect_no_loss(source: str, number: int) -> Iterator[None]:
-    """Ping a host's container a hundred times a second. No reply may be missing before the last, or arrive twice."""
-    command = inside(source, "ping", "-n", "-i", str(_INTERVAL_S), f"10.32.0.{number}")
+def expect_no_loss(source: str, number: int, interval: float = _INTERVAL_S) -> Iterator[None]:
+    """Ping a host's container at this interval. No reply may be missing before the last, or arrive twice."""
+    command = inside(source, "ping", "-n", "-i", str(interval), f"10.32.0.{number}")
     lines: list[str] = []
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process, ThreadPoolExecutor() as pool:
         reading = pool.submit(lines.extend, process.stdout)
         try:
             yield
             replies = len(lines)
-            wait_until("replies still arrive", lambda: len(lines) > replies + 50, 20)
+            wait_until("replies still arrive", lambda: len(lines) > replies + 0.5 / interval, 20)
         finally:
             process.kill()
         reading.result()
@@ -101,6 +101,21 @@ def test_flow_becomes_direct_within_a_second_and_loses_nothing(path) -> None:
 
 def test_encrypted_flow_becomes_direct_within_a_second_and_loses_nothing() -> None:
     check_first_flow("sleeve" if NO_ESP else "fastdp", "secret", has_fastdp=True)
+
+
+def test_unlisted_link_carries_encrypted_frames(monkeypatch) -> None:
+    """Three routers are few enough for an emulated guest, whose kernel has ESP."""
+    monkeypatch.setenv("WEAVE_TEST_SPARSE_ABOVE", "2")
+    with cluster(fastdp=True) as testbed:
+        for number in (1, 2, 3):
+            testbed.start(number, [1][: number - 1], "--mesh-degree", "1", password="secret")
+        await_settled_links(testbed.routers[1], 3)
+        attached, path = containers(testbed), "sleeve" if NO_ESP else "fastdp"
+        assert testbed.neighbours(3) == {1}
+        with expect_no_loss(attached[3], 2, interval=0.2):
+            wait_until("the flow is direct", lambda: is_direct(testbed, 2, 3, path), 30, 1)
+        relayed = count_relayed(testbed)
+        assert ping(attached[3], "10.32.0.2", count=5) and count_relayed(testbed) == relayed
 
 
 def check_first_flow(path: str, password: str | None, *, has_fastdp: bool) -> None:

@@ -157,7 +157,7 @@ _IN_GUESTS = {
         "tests/weave_py/kubernetes/http_policy/test_paths.py tests/weave_py/router/flow_cache/test_scan.py"
         " tests/e2e/test_failover.py::test_encrypted_link_that_drops_everything_is_left_for_a_relay"
         " tests/e2e/test_sparse_neighbours.py::test_requests_are_directed_on_encrypted_links"
-        " tests/e2e/test_sparse.py::test_encrypted_flow_becomes_direct_within_a_second_and_loses_nothing"
+        " tests/e2e/test_sparse.py::test_unlisted_link_carries_encrypted_frames"
         " tests/e2e/test_fastdp_paths.py::test_loss_and_reordering_do_not_flap_the_link",
         "",
     ),
