@@ -40,6 +40,8 @@ class GatewayWatch:
             router, scheduler, take_used=tuple, on_change=lambda host: on_change(), is_mixed=lambda: False
         )
         self._unanswered_since: dict[PeerName, float] = {}
+        # When each gateway was last excused by its restart.
+        self._restarting_at: dict[PeerName, float] = {}
 
     def stop(self) -> None:
         self._liveness.stop()
@@ -57,12 +59,17 @@ class GatewayWatch:
             if liveness is Liveness.SILENT or (liveness is Liveness.AWAY and not self._is_awaited(peer))
         }
         gone = (peer for peer in gateways if states.read_state(peer) is PeerState.GONE and not self._is_awaited(peer))
-        overdue = (
-            peer
-            for peer, since in self._unanswered_since.items()
-            if now - since >= (_RESTART_PATIENCE_S if states.is_restarting(peer) else _PATIENCE_S)
-        )
+        overdue = (peer for peer, since in self._unanswered_since.items() if self._is_overdue(peer, since, now))
         return frozenset((*gone, *overdue))
+
+    def _is_overdue(self, peer: PeerName, since: float, now: float) -> bool:
+        if not self._router.states.is_restarting(peer):
+            # A router that is back needs as long to answer as any other.
+            return now - max(since, self._restarting_at.get(peer, since)) >= _PATIENCE_S
+        if now - since < _RESTART_PATIENCE_S:
+            self._restarting_at[peer] = now
+            return False
+        return True
 
     def _is_awaited(self, peer: PeerName) -> bool:
         """Return whether our own restart explains that no route leads to a gateway."""

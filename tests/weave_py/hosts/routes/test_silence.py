@@ -56,3 +56,15 @@ def test_standby_is_probed_only_while_frames_flow_over_tcp_and_shortly_after():
             request_echo.reset_mock()
             client.run(seconds, sends=sends)
             assert (mock.call(mock.ANY, STANDBY) in request_echo.call_args_list) == is_probed
+
+
+def test_gateway_that_has_just_restarted_gets_time_to_answer():
+    client = Client(has_udp=True)
+    assert not client.run(15, sends=True)
+    lost = {pair for other in (STANDBY, CLIENT) for pair in ((GATEWAY, other), (other, GATEWAY))}
+    client.sites.udp_drops |= lost
+    client.sites.tcp_drops |= lost
+    with mock.patch.object(type(client.host.router.states), "is_restarting", return_value=True):
+        assert not client.run(3, sends=True)
+    assert not client.run(0.5, sends=True)
+    assert client.run(1, sends=True) == {GATEWAY}
