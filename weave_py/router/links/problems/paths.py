@@ -136,7 +136,7 @@ def find_blocked_udp(host: CheckedHost) -> Iterator[Finding]:
     for path in _list_paths(host):
         if path["Kind"] == "tcp":
             problem = FRAMES_OVER_TCP
-        elif path["Kind"] == "relayed" and path["Reason"] and path["Address"] in established:
+        elif path["Kind"] == "relayed" and path["Reason"] and path["Connected"] and path["Address"] in established:
             problem = LINK_DEAD if path["Reason"] == STALLED_REASON else RELAYED_WITHOUT_UDP
         else:
             continue
