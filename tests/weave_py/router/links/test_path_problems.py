@@ -66,9 +66,8 @@ def test_address_that_was_only_discovered_is_no_error_after_its_peer_has_left(is
     assert len(list(find_failed_connections(CheckedHost(report)))) == count
 
 
-def test_peer_that_has_just_restarted_behind_the_gateway_of_a_neighbour_has_no_finding():
+def test_connection_to_a_neighbour_behind_the_same_gateway_shows_no_lack_of_udp():
     restarted = BEHIND_NAT | {"AcrossNAT": False, "Reason": "no TCP connection can be made"}
-    assert examine(make_report(FAILED, restarted) | {"Converging": True})["Findings"] == []
     assert examine(make_report(ESTABLISHED, restarted))["Findings"] == []
 
 

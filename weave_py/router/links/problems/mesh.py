@@ -159,9 +159,6 @@ def find_failed_connections(host: CheckedHost) -> Iterator[Finding]:
     explained = _collect_addresses(paths) - present.keys() | _collect_addresses(relayed)
     detoured = _collect_addresses(path for path in paths if path["Kind"] == "relayed")
     behind_nat = _collect_addresses(path for path in paths if path["Kind"] == "relayed" and path["AcrossNAT"])
-    # Hole punching begins only some seconds after a peer's start.
-    if "Converging" in host.sections:
-        behind_nat = detoured
     for row in rows:
         address, info, path = row["Address"], str(row["Info"]), present.get(row["Address"])
         if address in explained:
