@@ -56,16 +56,6 @@ def test_pending_spare_connection_does_not_hide_the_frames_over_tcp():
     assert finding["What"] == "frames to hub go over TCP, which is slow: no UDP; also affected: b"
 
 
-@pytest.mark.parametrize(
-    ("is_given", "peer", "count"), [(False, "", 0), (True, "", 1), (False, "00:00:00:00:00:02", 1)]
-)
-def test_address_that_was_only_discovered_is_no_error_after_its_peer_has_left(is_given, peer, count):
-    report = make_report(FAILED) | {
-        "FailedTargets": {FAILED.address: {"Peer": peer, "NickName": "", "Given": is_given}}
-    }
-    assert len(list(find_failed_connections(CheckedHost(report)))) == count
-
-
 def test_connection_to_a_neighbour_behind_the_same_gateway_shows_no_lack_of_udp():
     restarted = BEHIND_NAT | {"AcrossNAT": False, "Reason": "no TCP connection can be made"}
     assert examine(make_report(ESTABLISHED, restarted))["Findings"] == []

@@ -170,7 +170,7 @@ def find_failed_connections(host: CheckedHost) -> Iterator[Finding]:
             if problem is None or problem in (PEER_NAME_COLLISION, OWN_KEY_REVOKED):
                 continue
             # A peer behind NAT cannot be dialled, which is no error while a relay reaches it.
-            if while_dialling and (address in behind_nat or (path is None and _is_obsolete_guess(host, address))):
+            if while_dialling and address in behind_nat:
                 continue
             if _is_in_overlay(host, address):
                 problem = PEER_IN_OVERLAY
@@ -180,12 +180,6 @@ def find_failed_connections(host: CheckedHost) -> Iterator[Finding]:
         # A path has no reason while its link is being set up.
         elif row["State"] == "pending" and (path is None or path["Reason"]):
             yield CONNECTION_PENDING.describe(address, peer=info.split()[-1]).about(Fault.PATH, peers)
-
-
-def _is_obsolete_guess(host: CheckedHost, address: str) -> bool:
-    """Whether an address of no present peer was only discovered, and has never answered."""
-    target = host.sections.get("FailedTargets", {}).get(address)
-    return target is not None and not (target["Given"] or target["Peer"])
 
 
 def _identify_target(host: CheckedHost, address: str) -> dict[str, str]:
