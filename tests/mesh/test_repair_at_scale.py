@@ -35,7 +35,7 @@ class ModelledRouter:
     name, mixed, timing = CHANNEL, False, TIMING
     convergence_time = TIMING.convergence_time.maximum
 
-    def __init__(self, mesh: "Mesh", name: PeerName) -> None:
+    def __init__(self, mesh: Mesh, name: PeerName) -> None:
         self.mesh, self.ourself, self.scheduler, self.incarnations = mesh, name, mesh.clock, self
         self.config, self.density = SimpleNamespace(name=name), SimpleNamespace(observers=[], older_peers={})
         self.density.is_sparse, self.view = True, mesh.views[-1]
@@ -83,6 +83,9 @@ class ModelledRouter:
     def send_to_neighbours(self, message: bytes) -> None:
         for peer in self.connections:
             self.send_state(CHANNEL, peer)
+
+    def broadcast_update(self, message: bytes) -> None:
+        self.mesh.clock.call_later(-self.mesh.clock.now() % TIMING.update_tick, partial(self.broadcast, message))
 
     def broadcast(self, message: bytes, source: PeerName | None = None) -> None:
         if source is not None:

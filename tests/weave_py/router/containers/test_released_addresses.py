@@ -33,7 +33,8 @@ class Pair:
 
     def _create(self, name, other, ipam):
         incarnations = MagicMock(ourself=name, timing=TIMING, peers={other}, incarnation_of=lambda name: 7)
-        channel = MagicMock(incarnations=incarnations, broadcast=partial(self._send, "on_broadcast", name, other))
+        channel = MagicMock(incarnations=incarnations)
+        channel.broadcast_update = partial(self._send, "on_broadcast", name, other)
         channel.unicast = partial(self._send, "on_unicast", name)
         # In the place of the address families, `find_entries` learns which router calls it.
         router = released_addresses.ReleasedAddresses(
