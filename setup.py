@@ -38,5 +38,5 @@ setup(
     cffi_modules=["sleeve/build_core.py:ffibuilder"],
     cmdclass={"build_py": BuildWithShims, "install_lib": InstallAsOnePackage},
     # cffi keeps to the stable ABI, so one wheel serves all later Pythons. Free-threaded builds have no stable ABI.
-    options={} if sysconfig.get_config_var("Py_GIL_DISABLED") else {"bdist_wheel": {"py_limited_api": "cp311"}},
+    options={} if sysconfig.get_config_var("Py_GIL_DISABLED") else {"bdist_wheel": {"py_limited_api": "cp314"}},
 )

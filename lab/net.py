@@ -4,6 +4,7 @@ All objects are created inside namespaces whose names share a prefix, so nothing
 `<prefix>-sw` is the underlay's switch, `<prefix>-h1` a host, and `<prefix>-c1` its container.
 """
 
+import ctypes
 import os
 import subprocess
 from collections.abc import Sequence
@@ -14,6 +15,8 @@ from pathlib import Path
 _COMMAND_TIMEOUT_S = 60
 # Parallel tests stay below this. Beyond it, a timeout fails instead of hiding that something hangs.
 _MAX_LOAD_FACTOR = 12.0
+# The number of this system call is the same on all processors.
+_SYS_PIDFD_OPEN = 434
 NETNS = Path("/run/netns")
 # Runs a command so that the kernel removes its processes, mounts and network namespaces however it ends.
 ISOLATE = ("setpriv", "--pdeathsig", "KILL", "unshare", "--mount", "--net", "--pid", "--mount-proc", "--kill-child")
@@ -21,6 +24,17 @@ ISOLATE = ("setpriv", "--pdeathsig", "KILL", "unshare", "--mount", "--net", "--p
 
 class LabError(Exception):
     """A command of the lab failed. The message contains its error output."""
+
+
+def open_pidfd(pid: int) -> int:
+    """Return a descriptor that is readable once the process has ended. Raises OSError. Source: pidfd_open(2).
+
+    A Python that was built for an old glibc, as those of conda-forge are, lacks `os.pidfd_open`.
+    """
+    descriptor: int = ctypes.CDLL(None, use_errno=True).syscall(_SYS_PIDFD_OPEN, pid, 0)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
 
 
 def load_factor() -> float:

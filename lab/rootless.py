@@ -13,7 +13,7 @@ import subprocess
 from pathlib import Path
 from typing import Self
 
-from lab.net import LabError
+from lab.net import LabError, open_pidfd
 
 _NAMESPACES = ("--user", "--mount", "--net", "--pid")
 # The shell reaps the daemons whose parents have exited.
@@ -76,8 +76,8 @@ class UserNamespace:
 
     def destroy(self) -> None:
         """End all processes in the namespaces, and wait until they have ended."""
-        with contextlib.suppress(ProcessLookupError), open(os.pidfd_open(self._pid), "rb") as process:
-            signal.pidfd_send_signal(process.fileno(), signal.SIGKILL)
+        with contextlib.suppress(ProcessLookupError), open(open_pidfd(self._pid), "rb") as process:
+            os.kill(self._pid, signal.SIGKILL)
             select.select([process], [], [])
 
 

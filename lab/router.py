@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from lab.environment import read_offload_settings
-from lab.net import Host, LabError, inside, load_factor, run
+from lab.net import Host, LabError, inside, load_factor, open_pidfd, run
 
 _HTTP_ADDRESS = "127.0.0.1:6784"
 RANGE = "10.32.0.0/12"
@@ -74,7 +74,7 @@ class Router:
     fastdp: bool = False
     without: Sequence[str] = ()
     nickname: str = ""
-    process: "subprocess.Popen[bytes] | None" = field(default=None)
+    process: subprocess.Popen[bytes] | None = field(default=None)
     launched: int | None = None
 
     @property
@@ -350,9 +350,9 @@ class Router:
 
 
 def _is_alive(pid: int) -> bool:
-    """Whether any thread of a process runs. Source: pidfd_open(2)."""
+    """Whether any thread of a process runs."""
     try:
-        descriptor = os.pidfd_open(pid)
+        descriptor = open_pidfd(pid)
     except ProcessLookupError:
         return False
     try:

@@ -2,6 +2,7 @@
 
 import inspect
 import re
+from annotationlib import Format
 from importlib import import_module
 from pathlib import Path
 
@@ -72,7 +73,8 @@ def list_routes() -> set[str]:
     files = (ROOT / "weave_py").glob("*/*/*routes.py")
     modules = [import_module(".".join(file.relative_to(ROOT).with_suffix("").parts)) for file in files]
     for add_routes in (module.add_routes for module in modules if hasattr(module, "add_routes")):
-        add_routes(routes, **dict.fromkeys(list(inspect.signature(add_routes).parameters)[1:]))
+        parameters = inspect.signature(add_routes, annotation_format=Format.FORWARDREF).parameters
+        add_routes(routes, **dict.fromkeys(list(parameters)[1:]))
     paths = (*ROOT.glob("weave_py/*/*/*.py"), *ROOT.glob("weave_py/hosts/membership/*/*.py"))
     daemon = "".join(path.read_text() for path in paths if path.parts[-3] != "policy")
     literals = {" ".join(route) for route in re.findall(r'\.add\(\s*"([A-Z]+)",\s*"(/[^"]*)"', daemon)}

@@ -88,7 +88,7 @@ def test_wheel_has_one_top_level_package_with_both_shims(sdist, wheel):
         "weave_py/router/monitor/static/index.html",
     } <= names
     assert {f"weave_py/cli/units/{path.name}" for path in (ROOT / "weave_py/cli/units").iterdir()} <= names
-    assert "-cp311-abi3-" in wheel.name and "weave_py/_lib/sleeve/_sleeve.abi3.so" in names
+    assert "-cp314-abi3-" in wheel.name and "weave_py/_lib/sleeve/_sleeve.abi3.so" in names
 
 
 def test_installed_wheel_connects_two_hosts_and_adds_a_pod(wheel, python, tmp_path):

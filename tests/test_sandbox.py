@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from lab.net import NETNS
+from lab.net import NETNS, open_pidfd
 from lab.router import wait_until
 from tests.namespaces import run
 from weave_py.shared.config.flags import FLAGS
@@ -53,7 +53,7 @@ def assert_passes(command: list[str], **variables: str) -> None:
 
 
 @contextlib.contextmanager
-def occupied_namespace(name: str) -> Iterator["subprocess.Popen[bytes]"]:
+def occupied_namespace(name: str) -> Iterator[subprocess.Popen[bytes]]:
     """A network namespace with a process in it."""
     run("ip", "netns", "add", name)
     command = ["ip", "netns", "exec", name, "cat"]
@@ -80,7 +80,7 @@ def test_leaked_processes_end_with_the_run(tmp_path: Path, killed: bool) -> None
     with subprocess.Popen(inner_pytest(tmp_path, _LEAK), cwd=ROOT) as inner:
         try:
             wait_until("the inner test runs", (tmp_path / "started").exists, 120)
-            leaked = os.pidfd_open(int((tmp_path / "pid").read_text()))
+            leaked = open_pidfd(int((tmp_path / "pid").read_text()))
             if killed:
                 inner.send_signal(signal.SIGKILL)
         finally:

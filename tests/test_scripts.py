@@ -80,7 +80,7 @@ def test_piped_demonstration_ends_and_ignores_the_machine(tmp_path: Path) -> Non
     assert not [subject for subject in ("docker", "pods", "names") if f" {subject}: " in findings], findings
 
 
-def run_demonstration_without_root(tun_mode: str) -> "subprocess.CompletedProcess[str]":
+def run_demonstration_without_root(tun_mode: str) -> subprocess.CompletedProcess[str]:
     command = [*ISOLATE, "bash", "-e", "-c", _UNPRIVILEGED, sys.executable, tun_mode]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=500, check=False)
     if done.returncode == 77:
@@ -110,6 +110,7 @@ def test_demonstration_names_an_inaccessible_tun_device() -> None:
 def test_bootstrap_names_the_packages_of_another_distribution(manager: str, remedy: str, tmp_path: Path) -> None:
     script = tmp_path / "script"
     shutil.copytree(ROOT / "script", script)
+    shutil.copy(ROOT / ".python-version", tmp_path)
     # The script also searches /usr/sbin, where this machine has `ip`.
     (script / "bootstrap").write_text((script / "bootstrap").read_text().replace("/usr/sbin/", "/nonexistent/"))
     for program in ("bash", "dirname", "id"):

@@ -39,8 +39,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
       - uses: actions/setup-python@v6
         with:
-          # The guests run this checkout's packages on Debian 12's Python.
-          python-version: "3.11"
-      - run: sudo env "PATH=$PATH" WEAVE_PYTHON=python3.11 WEAVE_GUEST_ACCEL=kvm script/test --release "$PART"
+          python-version-file: .python-version
+      - run: sudo env "PATH=$PATH" WEAVE_GUEST_ACCEL=kvm script/test --release "$PART"
         env:
           PART: ${{ matrix.part }}

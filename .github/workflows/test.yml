@@ -22,9 +22,8 @@ jobs:
       - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
       - uses: actions/setup-python@v6
         with:
-          # The guests run this checkout's packages on Debian 12's Python.
-          python-version: "3.11"
-      - run: sudo env "PATH=$PATH" WEAVE_PYTHON=python3.11 CI=true bash .ci/run
+          python-version-file: .python-version
+      - run: sudo env "PATH=$PATH" CI=true bash .ci/run
 
   docs:
     runs-on: ubuntu-24.04
@@ -33,6 +32,9 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - run: script/docs
 
   build:

@@ -70,11 +70,10 @@ def prepare_artifacts(version: str = DEFAULT_VERSION, *, with_previous: bool = F
     previous = _extract_previous_source() if with_previous else None
     with ThreadPoolExecutor() as pool:
         programs = pool.submit(install_programs, version)
-        base = images.build_base_image()
-        node = pool.submit(_prepare_node, base)
-        # One after the other, so that the second build finds the layers that both have in common.
-        current = images.build_image("the image of this checkout", CHECKOUT, base)
-        earlier = previous and images.build_image(f"the image of {PREVIOUS_COMMIT}", previous, base)
+        debian = images.build_debian_image()
+        node = pool.submit(_prepare_node, debian)
+        current = images.build_image("the image of this checkout", CHECKOUT, images.build_base_image())
+        earlier = previous and images.build_image(f"the image of {PREVIOUS_COMMIT}", previous, debian)
         node_root, store = node.result()
         if earlier:
             store = _extend_store(store, node_root, earlier, PREVIOUS_IMAGE)

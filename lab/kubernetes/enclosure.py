@@ -20,7 +20,7 @@ from typing import Self
 
 from lab.kubernetes import cgroups
 from lab.kubernetes.cache import hold_lock, open_section
-from lab.net import LabError
+from lab.net import LabError, open_pidfd
 from lab.router import wait_until
 
 # The first process of a PID namespace. With SIGCHLD ignored, the kernel reaps the orphans that it inherits.
@@ -38,7 +38,7 @@ _START_TIMEOUT_S = 180.0
 class Enclosure:
     """The namespaces, the cgroup and the directory of a running cluster. Only the process that created it owns it."""
 
-    def __init__(self, name: str, supervisor: "subprocess.Popen[bytes] | None" = None) -> None:
+    def __init__(self, name: str, supervisor: subprocess.Popen[bytes] | None = None) -> None:
         self.directory = locate_directory(name)
         self._group = [Path(line) for line in (self.directory / "cgroups").read_text().splitlines()]
         self._supervisor = supervisor
@@ -107,7 +107,7 @@ class Enclosure:
             raise LabError(f"{self.directory} was not removed: see log/supervisor.log there")
 
 
-def _start_supervisor(directory: Path) -> "subprocess.Popen[bytes]":
+def _start_supervisor(directory: Path) -> subprocess.Popen[bytes]:
     with (directory / "cgroups").open() as lock, (directory / "log/supervisor.log").open("w") as log:
         fcntl.flock(lock, fcntl.LOCK_EX)
         return subprocess.Popen(
@@ -195,7 +195,7 @@ def _supervise(directory: Path) -> None:
     unshare = ("setpriv", "--pdeathsig", "KILL", "unshare", "--net", "--pid", "--kill-child")
     holder = subprocess.Popen([*unshare, "sh", "-ec", _RECORD_PID, directory / "pid", *INIT], stdin=subprocess.DEVNULL)
     try:
-        if 0 in select.select([0, os.pidfd_open(holder.pid)], [], [])[0] and os.read(0, 1) == _DETACH:
+        if 0 in select.select([0, open_pidfd(holder.pid)], [], [])[0] and os.read(0, 1) == _DETACH:
             holder.wait()
     finally:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)

@@ -1,8 +1,10 @@
 """Builds container images with buildah, without a registry.
 
-A Debian 13 with Python stands in for the Dockerfile's base image: the same versions, but not the same bytes.
+A Debian 13 with conda-forge's Python stands in for the Dockerfile's base image: the same versions, but not the same
+bytes. With Debian's own Python, it stands in for the base image of 0.4.0.
 """
 
+import shlex
 import shutil
 import tempfile
 from collections.abc import Iterator
@@ -25,22 +27,42 @@ rm "$root"/usr/lib/python3*/EXTERNALLY-MANAGED
 cp /etc/ssl/certs/ca-certificates.crt "$root/etc/ssl/certs/"
 printf '[global]\ncert = /etc/ssl/certs/ca-certificates.crt\n' > "$root/etc/pip.conf"
 """
+_PYTHON_RECIPE = """
+mkdir -p "$root/opt"; cp -a {python} "$root/opt/cpython"
+for name in python python3; do ln -sf /opt/cpython/bin/python3 "$root/usr/local/bin/$name"; done
+"""
+
+
+def fetch_python() -> Path:
+    """Return a directory with the project's Python, which works when it is copied to /opt/cpython."""
+    return Path(run(str(Path(__file__).parents[2] / "script/fetch-python"), timeout=BUILD_TIMEOUT_S).strip())
+
+
+def build_debian_image() -> str:
+    """Return the name of an image of Debian with its own Python, and build it if needed."""
+    return _apply_recipe("the image of Debian", "scratch", _BASE_RECIPE)
 
 
 def build_base_image() -> str:
     """Return the name of the stand-in for the base image, and build it if needed."""
-    digest = compute_digest(_BASE_RECIPE)
+    recipe = _PYTHON_RECIPE.format(python=shlex.quote(str(fetch_python())))
+    return _apply_recipe("the base image", build_debian_image(), recipe)
+
+
+def _apply_recipe(description: str, base: str, recipe: str) -> str:
+    """Return the name of the image that a script makes of `base`, whose files it finds in `$root`."""
+    digest = compute_digest(base, recipe)
 
     def build(_: Path) -> None:
         script = f"""
-            container=$("$@" from scratch); root=$("$@" mount "$container")
-            {_BASE_RECIPE}
-            "$@" config --created-by mmdebstrap "$container"
+            container=$("$@" from --pull-never --signature-policy "$0" {base}); root=$("$@" mount "$container")
+            {recipe}
+            "$@" config --created-by lab "$container"
             "$@" commit --quiet --rm --signature-policy "$0" "$container" {_name_image(digest)}
         """
         run(*CONFINED, "sh", "-ec", script, _write_policy(), *_locate_buildah(), timeout=BUILD_TIMEOUT_S)
 
-    ensure_entry(open_section("images") / digest, "the base image", build)
+    ensure_entry(open_section("images") / digest, description, build)
     return _name_image(digest)
 
 

@@ -1,4 +1,4 @@
-"""Installs Kubernetes, etcd, CoreDNS and Helm, and the oldest Python of the kubectl plugin, from conda-forge."""
+"""Installs Kubernetes, etcd, CoreDNS and Helm, and other versions of Python, from conda-forge."""
 
 import os
 import re

@@ -16,7 +16,7 @@ from tests.steps import TooManyStepsError
 
 ROOT = Path(__file__).parents[2]
 NO_ATHERIS = pytest.mark.skipif(
-    importlib.util.find_spec("atheris") is None, reason="no atheris for this Python: Python 3.11 to 3.13, x86-64"
+    importlib.util.find_spec("atheris") is None, reason="no atheris for this Python: Python 3.14, x86-64"
 )
 
 

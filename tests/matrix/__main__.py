@@ -11,7 +11,6 @@ arguments that select its tests. Tests that need their own Debian system are in 
 import gzip
 import os
 import re
-import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
@@ -19,6 +18,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
+from lab.kubernetes.programs import install_python
 from tests.matrix.machine import ROOT, disk, run
 
 PLACE = Path(os.environ.get("WEAVE_MATRIX", "/var/tmp/weave-matrix"))
@@ -39,10 +39,6 @@ _START = (
 _WITH_ENGINE = ("engine", "compose", "compose_names", "options_engine", "unit")
 # The cache of script/debian-release.
 _RELEASES = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "weave_py/debian")
-_PYTHON_LIBRARIES = (
-    "libc6", "libexpat1", "libssl3t64", "libffi8", "libsqlite3-0", "zlib1g", "libbz2-1.0", "liblzma5", "libuuid1",
-    "libzstd1",
-)  # fmt: skip
 _FOR_TESTS = ("pytest", "pytest-asyncio", "pytest-cov", "pytest-timeout", "pytest-xdist", "hypothesis", "PyYAML")
 
 
@@ -68,44 +64,11 @@ def program(*command: str) -> str:
     return run(*command).split()[1]
 
 
-def interpreter(version: str) -> Path | None:
-    """A Python of this version, from the PATH or pyenv."""
-    found = shutil.which(f"python{version}")
-    pyenv = Path(os.environ.get("PYENV_ROOT", "/root/.pyenv"), "versions")
-    candidates = [*([Path(found)] if found else []), *sorted(pyenv.glob(f"{version}.*/bin/python"))]
-    for candidate in candidates:
-        # A pyenv shim may exist for a version that is not installed.
-        if version in run(str(candidate), "--version", check=False):
-            return candidate
-    return _unpack_python(version)
-
-
-def _unpack_python(version: str) -> Path | None:
-    """Unpack this Python version from Debian sid. Return None if sid does not have it."""
-    name = f"python{version}"
-    parts = [name, f"{name}-minimal", *(f"lib{name}-{part}" for part in ("minimal", "stdlib", "dev"))]
-    try:
-        directory = Path(run("script/debian-release", "sid", *parts, *_PYTHON_LIBRARIES, timeout=900).strip())
-    except AssertionError:
-        return None
-    # An interpreter finds its library and headers beside its own directory.
-    for beside in ("lib", "include"):
-        if not (directory / beside).is_symlink():
-            (directory / beside).symlink_to(f"root/usr/{beside}")
-    return directory / "bin" / name
-
-
 def environment(version: str) -> Path:
     """An environment of this Python with this checkout in it."""
     directory = PLACE / f"python{version}"
     if not (directory / "made").exists():
-        python = interpreter(version)
-        assert python is not None, "the version check found this interpreter"
-        shutil.rmtree(directory, ignore_errors=True)
-        run(str(python), "-m", "venv", "--without-pip", str(directory), timeout=300)
-        # The pip of Debian 12 does not run on later Pythons.
-        packages = directory / f"lib/python{version}/site-packages"
-        run(sys.executable, "-m", "pip", "install", "-q", "--target", str(packages), "pip", timeout=300)
+        run(str(install_python(version)), "-m", "venv", "--clear", str(directory), timeout=300)
         (directory / "made").touch()
     # Every time, since the environment may have been made for another checkout, or for older C sources.
     run(str(directory / "bin/python"), "-m", "pip", "install", "-q", "-e", str(ROOT), *_FOR_TESTS, timeout=1200)
@@ -113,9 +76,8 @@ def environment(version: str) -> Path:
 
 
 def python_version(version: str) -> str:
-    """Return the full version, or an empty string if this Python is unavailable."""
-    found = interpreter(version)
-    return "" if found is None else run(str(found), "--version").split()[1]
+    """Return the full version."""
+    return program(str(install_python(version)), "--version")
 
 
 def _kernel_row(release: str, version: str) -> Row:
@@ -205,7 +167,7 @@ ROWS = (
     ),
     *(
         Row(f"python-{version}", partial(python_version, version), (*_CORE, *_START), partial(environment, version))
-        for version in ("3.11", "3.12", "3.13", "3.14")
+        for version in ("3.14", "3.15")
     ),
     _kernel_row("bullseye", "5.10"),
     _kernel_row("bookworm", "6.1"),

@@ -22,7 +22,7 @@ from functools import partial
 from pathlib import Path
 
 from lab.kubernetes.cache import compute_digest, ensure_entry, open_section
-from lab.kubernetes.images import CONFINED
+from lab.kubernetes.images import CONFINED, fetch_python
 from lab.net import NETNS, Underlay
 from tests.cgroups import create_cgroup
 from tests.weave_py.hosts.docker.docker_host import COMPOSE
@@ -42,13 +42,15 @@ mmdebstrap --quiet --variant=minbase --include={packages} --dpkgopt=force-unsafe
 chroot "$0" systemctl --quiet disable firewalld ufw nftables docker docker.socket containerd systemd-resolved ssh
 rm -r "$0/etc/systemd/system/timers.target.wants" "$0/etc/resolv.conf"
 echo nameserver 127.0.0.1 > "$0/etc/resolv.conf"
+cp -a "$1" "$0/opt/cpython"
 """
 # Packages of the development environment that a router does not need.
 _LEFT_OUT = (
     "mypy*", "*mypyc*", "ruff*", "*fuzzer*", "atheris*", "__editable__*", "pip", "*.pth", "grpc*",
     "kubernetes_validate*", "hypothesis*", "*pytest*", "kubectl*", "numpy*", "material", "babel", "selenium", "mkdocs*",
 )  # fmt: skip
-_SITE_PACKAGES = "lib/python3.11/site-packages"
+_PYTHON = (ROOT / ".python-version").read_text().strip()
+_SITE_PACKAGES = f"lib/python{_PYTHON}/site-packages"
 _START_S, _STOP_S = 300.0, 120.0
 _ENVIRONMENT = ("env", "-i", "HOME=/root", "LANG=C.UTF-8", "PATH=/opt/weave/bin:/usr/local/bin:/usr/sbin:/usr/bin")
 _UNPRIVILEGED = ("setpriv", "--bounding-set=-sys_module,-sys_time,-sys_rawio,-syslog,-mac_admin,-audit_control")
@@ -98,18 +100,19 @@ def find_missing_prerequisite() -> str | None:
     if not (shutil.which("mmdebstrap") and COMPOSE.exists()):
         return "mmdebstrap or Compose 2 is missing: script/bootstrap --all"
     if not sysconfig.get_path("purelib").endswith(_SITE_PACKAGES):
-        return "the machines need this environment's packages for Python 3.11: create .venv with that version"
+        return f"the machines need this environment's packages for Python {_PYTHON}: create .venv with that version"
     return None
 
 
 def disk(suite: str = "bookworm") -> Path:
     """Return the base root file system of a release of Debian, and build it if the lab's cache lacks it."""
     recipe = _DISK_RECIPE.format(suite=suite, packages=",".join(_PACKAGES + _SUITES[suite]))
+    python = str(fetch_python())
 
     def build(directory: Path) -> None:
-        run(*CONFINED, "sh", "-ec", recipe, str(directory / "root"), timeout=900)
+        run(*CONFINED, "sh", "-ec", recipe, str(directory / "root"), python, timeout=900)
 
-    return ensure_entry(open_section("systems") / compute_digest(recipe), "a Debian system", build) / "root"
+    return ensure_entry(open_section("systems") / compute_digest(recipe, python), "a Debian system", build) / "root"
 
 
 def run(*command: str, timeout: float = 60, check: bool = True) -> str:
@@ -127,7 +130,7 @@ class Machine:
     directory: Path
     cgroup: Path
     create_network: Callable[[], str] | None
-    process: "subprocess.Popen[bytes] | None" = None
+    process: subprocess.Popen[bytes] | None = None
     init: int = 0
 
     @property
@@ -187,7 +190,7 @@ class Machine:
             raise
         finally:
             self.process, self.init = None, 0
-            for group in sorted((self.cgroup / "system").glob("**"), reverse=True):
+            for group in sorted((self.cgroup / "system").glob("**/"), reverse=True):
                 group.rmdir()
 
     def install(self, version: str = "", build: Path = ROOT) -> None:
@@ -195,7 +198,7 @@ class Machine:
         place = self.root / "opt/weave"
         execute = self.run if self.process else partial(run, "chroot", str(self.root), *_ENVIRONMENT)
         if not place.exists():
-            execute("/usr/bin/python3", "-m", "venv", "--without-pip", "/opt/weave")
+            execute("/opt/cpython/bin/python3", "-m", "venv", "--without-pip", "/opt/weave")
             unneeded = shutil.ignore_patterns(*_LEFT_OUT)
             shutil.copytree(sysconfig.get_path("purelib"), place / _SITE_PACKAGES, ignore=unneeded, dirs_exist_ok=True)
             (place / _SITE_PACKAGES / "tree.pth").write_text("/opt/weave/tree\n")

@@ -32,9 +32,12 @@ class Table:
     def list_flows(self, addresses: set[bytes]) -> list[flows.TrackedFlow]:
         self.listings.append(addresses)
         if self.during_listing:
-            self._loop.call_soon_threadsafe(self.during_listing.pop())
+            asyncio.run_coroutine_threadsafe(self._interrupt_listing(), self._loop).result()
         found = (flows.Flow(bytes(4), one, number, 80) for one in addresses for number in (IPPROTO_TCP, IPPROTO_UDP))
         return [flows.TrackedFlow(flow, Mock()) for flow in found]
+
+    async def _interrupt_listing(self) -> None:
+        self.during_listing.pop()()
 
     def delete_entries(self, stale: list[flows.TrackedFlow]) -> None:
         self.deletions.append({one.flow.protocol for one in stale})
