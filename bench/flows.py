@@ -88,14 +88,14 @@ for address in sys.argv[3:]:
 """
 
 
-def _start_server(namespace: str, *command: str) -> "subprocess.Popen[str]":
+def _start_server(namespace: str, *command: str) -> subprocess.Popen[str]:
     server = subprocess.Popen(inside(namespace, *command), stdout=subprocess.PIPE, text=True)
     assert server.stdout is not None
     server.stdout.readline()
     return server
 
 
-def _stop_server(server: "subprocess.Popen[str]") -> None:
+def _stop_server(server: subprocess.Popen[str]) -> None:
     server.kill()
     server.communicate()
 

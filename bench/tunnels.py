@@ -21,7 +21,7 @@ class Tunnel:
     ends: tuple[str, str]
     address: str
     routers: list[Router] = field(default_factory=list)
-    processes: "list[subprocess.Popen[bytes]]" = field(default_factory=list)
+    processes: list[subprocess.Popen[bytes]] = field(default_factory=list)
     figures: dict[str, list[float]] = field(default_factory=dict)
 
     @property

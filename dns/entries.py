@@ -48,10 +48,10 @@ class NameEntry(NamedTuple):
         text = f"{self.hostname} {self.origin} {self.container} {self.address} {self.version}"
         return int.from_bytes(hashlib.blake2b(text.encode("utf-8", "surrogatepass"), digest_size=8).digest(), "big")
 
-    def supersedes(self, other: "NameEntry") -> bool:
+    def supersedes(self, other: NameEntry) -> bool:
         return self[4:] > other[4:]
 
-    def as_tombstone(self, now: int) -> "NameEntry":
+    def as_tombstone(self, now: int) -> NameEntry:
         return self._replace(version=self.version + 1, tombstone=now)
 
 

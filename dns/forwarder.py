@@ -100,7 +100,7 @@ class _Resolution:
     servers: Sequence[UpstreamServer]
     started_at: float
     retransmit_at: float
-    waiters: list["_Waiter"]
+    waiters: list[_Waiter]
     # The servers that have not responded, by query ID.
     outstanding: dict[int, UpstreamServer]
     transmissions: int = 0

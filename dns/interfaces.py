@@ -46,8 +46,8 @@ class DnsClient(Protocol):
 class ClientNetworks(Protocol):
     """Finds the networks of clients, by their packed addresses."""
 
-    def get_scope(self, client: bytes) -> "Scope | None":
+    def get_scope(self, client: bytes) -> Scope | None:
         """The client's networks, or None if `request_scope` must find them first."""
 
-    def request_scope(self, client: bytes, done: Callable[["Scope"], None]) -> None:
+    def request_scope(self, client: bytes, done: Callable[[Scope], None]) -> None:
         """Call `done` once with the client's networks, within a second."""

@@ -99,7 +99,7 @@ def parse_query(datagram: bytes) -> Query | None:
         edns = None
         if answers or authority or additional:
             position, edns = _find_opt(datagram, position, answers + authority, additional)
-    except (IndexError, struct.error):
+    except IndexError, struct.error:
         raise MessageError("record goes beyond the query") from None
     if position > size:
         raise MessageError("record goes beyond the query")

@@ -36,7 +36,7 @@ class NameAddresses(NamedTuple):
             return True
         return len(self.v4) + len([address for address in self.v6 if address & _LOW_32_BITS not in self.v4[:1]]) > 1
 
-    def select(self, scope: Scope, static: Collection[int], *, is_short: bool) -> "NameAddresses":
+    def select(self, scope: Scope, static: Collection[int], *, is_short: bool) -> NameAddresses:
         """The addresses for a client. The `static` ones belong to no container and are always included."""
         reachable4 = {address for address in self.v4 if _is_in_networks(scope.v4, address)}
         all4 = set(self.v4)
@@ -62,7 +62,7 @@ class NameAddresses(NamedTuple):
             return NameAddresses(self.v4, [address for address in self.v6 if address not in foreign])
         return self._retain({*reachable4, *reachable6, *static})
 
-    def _retain(self, kept: Collection[int]) -> "NameAddresses":
+    def _retain(self, kept: Collection[int]) -> NameAddresses:
         return NameAddresses(*([address for address in family if address in kept] for family in self))
 
 

@@ -341,7 +341,7 @@ class NameService(NameRegistry):
         address = self._format_address(table, entry)
         return StatusEntry(entry.hostname, entry.origin, entry.container, address, entry.version, entry.tombstone)
 
-    def report(self, *, entries: bool = True) -> "DnsReport":
+    def report(self, *, entries: bool = True) -> DnsReport:
         """The report's `DNS` object. Without `entries` it has their number, `EntryCount`, in place of their list."""
         self._count_refused_names()
         skews = self._channel4.skews | self._channel6.skews
@@ -392,7 +392,7 @@ def format_listen_error(address: tuple[str, int], error: OSError) -> str:
     return f"Unable to start dns server: listen {host}:{port}: {error.strerror or error}; {LISTEN_REMEDY}"
 
 
-def _report_entry(entry: StatusEntry) -> "DnsEntry":
+def _report_entry(entry: StatusEntry) -> DnsEntry:
     return {
         "Hostname": entry.hostname,
         "Origin": format_peer_name(entry.origin),

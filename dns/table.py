@@ -9,7 +9,6 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import TypeVar
 
 from dns.entries import (
     TOMBSTONE_LIFE_S,
@@ -32,7 +31,6 @@ _MAX_VERSION = 2**62
 # From this version on, an entry is the name for reverse lookups. Weave Net relays it like any other version.
 _PRIMARY_VERSION = 10**9
 OnChange = Callable[[str, int], None]
-_Key = TypeVar("_Key")
 
 
 class Tombstones:
@@ -351,7 +349,7 @@ class NameTable:
         self._on_change(name, identity.address)
 
 
-def _remove_from_index(index: dict[_Key, dict[Identity, None]], key: _Key, identity: Identity) -> None:
+def _remove_from_index[Key](index: dict[Key, dict[Identity, None]], key: Key, identity: Identity) -> None:
     """Remove an identity from an index, and the key with its last one."""
     del index[key][identity]
     if not index[key]:

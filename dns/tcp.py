@@ -28,7 +28,7 @@ class TcpClient:
     __slots__ = ("_connection", "_unanswered", "address")
     tcp = True
 
-    def __init__(self, connection: "_Connection") -> None:
+    def __init__(self, connection: _Connection) -> None:
         self._connection = connection
         self._unanswered = True
         self.address = connection.address
@@ -62,7 +62,7 @@ class TcpServer:
         for connection in list(self._connections):
             connection.abort()
 
-    def admit_connection(self, connection: "_Connection") -> bool:
+    def admit_connection(self, connection: _Connection) -> bool:
         """Register a new connection; returns False if it must be refused."""
         client = connection.address
         if not self.clients.admit(client, COST_SLOW_PATH):
@@ -78,7 +78,7 @@ class TcpServer:
         self._connections.add(client, connection)
         return True
 
-    def remove_connection(self, connection: "_Connection") -> None:
+    def remove_connection(self, connection: _Connection) -> None:
         """Release the slot of a connection that `admit_connection` accepted."""
         self._connections.remove(connection.address, connection)
 

@@ -30,7 +30,7 @@ class UdpClient:
     __slots__ = ("_server", "_source", "address")
     tcp = False
 
-    def __init__(self, server: "UdpServer", address: bytes, source: Any) -> None:
+    def __init__(self, server: UdpServer, address: bytes, source: Any) -> None:
         self.address = address
         self._server = server
         self._source = source

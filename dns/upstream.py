@@ -38,7 +38,7 @@ class _QuerySocket:
     """A UDP socket, the pool to which it returns when idle, and its query's ID (None while it has no query)."""
 
     sock: socket.socket
-    pool: list["_QuerySocket"]
+    pool: list[_QuerySocket]
     query_id: int | None = None
 
 
@@ -199,7 +199,7 @@ class UpstreamSockets:
                 writer.write(len(message).to_bytes(2, "big") + message)
                 size = int.from_bytes(await reader.readexactly(2), "big")
                 response = await reader.readexactly(size)
-        except (OSError, TimeoutError, asyncio.IncompleteReadError):
+        except OSError, TimeoutError, asyncio.IncompleteReadError:
             response = None
         finally:
             if writer is not None:

@@ -111,7 +111,7 @@ def parse_response(datagram: bytes, start: int) -> UpstreamResponse:
                     negative_ttl = _TTL.unpack_from(datagram, position - 4)[0]
             if ttl < min_ttl:
                 min_ttl = ttl
-    except (struct.error, IndexError):
+    except struct.error, IndexError:
         raise MessageError("record goes beyond the reply") from None
     if position > len(datagram):
         raise MessageError("record goes beyond the reply")

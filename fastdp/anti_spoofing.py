@@ -67,7 +67,7 @@ class FilterState(NamedTuple):
         return _VALUE.pack(self.mac, self.any_source, packed[4], packed[6], *counts, *unused, self.started)
 
     @classmethod
-    def unpack(cls, value: bytes) -> "FilterState":
+    def unpack(cls, value: bytes) -> FilterState:
         mac, any_source, ipv4, ipv6, *counts, started = _VALUE.unpack(value)
         slots = (*struct.iter_unpack("4s", ipv4), *struct.iter_unpack("16s", ipv6))
         used = tuple(ip_address(packed) for (packed,) in slots if any(packed))

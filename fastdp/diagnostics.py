@@ -30,7 +30,7 @@ def describe_path(
     ports: list[int],
     adopted: bool,
     associations: Mapping[FastForwarder, Associations],
-) -> "FastdpReport":
+) -> FastdpReport:
     """Return the fields that both VXLAN data paths have. The fields about the eBPF programs are empty."""
     return {
         "Mode": mode,
@@ -50,7 +50,7 @@ def describe_path(
     }
 
 
-def describe_tables(report: "FastdpReport", path: VxlanDataPath, kernel: AttachedPrograms, table: KernelTable) -> None:
+def describe_tables(report: FastdpReport, path: VxlanDataPath, kernel: AttachedPrograms, table: KernelTable) -> None:
     """Fill in the lists of the eBPF programs, which take thousands of system calls in a large mesh."""
     report["Peers"] = [
         {
@@ -68,7 +68,7 @@ def describe_tables(report: "FastdpReport", path: VxlanDataPath, kernel: Attache
 
 
 def describe_programs(
-    report: "FastdpReport", path: VxlanDataPath, kernel: AttachedPrograms, cleartext_drops: Mapping[str, int]
+    report: FastdpReport, path: VxlanDataPath, kernel: AttachedPrograms, cleartext_drops: Mapping[str, int]
 ) -> None:
     """Fill in the counters of the eBPF programs."""
     counts = kernel.read_counts()
@@ -77,7 +77,7 @@ def describe_programs(
     report["Drops"] = {name: counts[name] for name in DROPS} | dict(cleartext_drops)
 
 
-def _describe_link(link: FastForwarder, associations: Associations) -> "FastdpLink":
+def _describe_link(link: FastForwarder, associations: Associations) -> FastdpLink:
     return {
         "Peer": format_peer_name(link.peer),
         "Address": format_host(link.route.next_hop),
@@ -93,7 +93,7 @@ def _describe_link(link: FastForwarder, associations: Associations) -> "FastdpLi
     }
 
 
-def _describe_esp(link: FastForwarder, associations: Associations) -> "EspReport | None":
+def _describe_esp(link: FastForwarder, associations: Associations) -> EspReport | None:
     if link.esp is None or link.esp_link is None:
         return None
     if associations.problem:
@@ -108,7 +108,7 @@ def _describe_esp(link: FastForwarder, associations: Associations) -> "EspReport
     }
 
 
-def _describe_association(state: XfrmState | None) -> "AssociationReport | None":
+def _describe_association(state: XfrmState | None) -> AssociationReport | None:
     if state is None:
         return None
     return {
@@ -120,7 +120,7 @@ def _describe_association(state: XfrmState | None) -> "AssociationReport | None"
     }
 
 
-def _describe_macs(path: VxlanDataPath, kernel: AttachedPrograms, table: KernelTable) -> Iterator["FastdpMac"]:
+def _describe_macs(path: VxlanDataPath, kernel: AttachedPrograms, table: KernelTable) -> Iterator[FastdpMac]:
     now = path.loop.time()
     for name in ("locals", "remotes"):
         for key in kernel.maps[name].list_first_keys(_MAX_MACS_PER_MAP):

@@ -7,7 +7,6 @@ Source: docs/protocol/vxlan.md, "ESP" and "ESP in UDP".
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
 
 from fastdp.codec import ControlTag, encode_heartbeat, encode_packet
 from fastdp.esp_session import EspSession, IpsecError
@@ -17,8 +16,6 @@ from fastdp.link import FastLink
 from mesh.base.interfaces import OverlayError
 from mesh.base.timers import LinkTimer
 from mesh.overlay.interfaces import ForwarderEvents
-
-T = TypeVar("T")
 
 # A link ends if this many of its steps wait, so that a peer's messages cannot fill the memory. It needs about three.
 MAX_WAITING_STEPS = 64
@@ -127,7 +124,7 @@ class EspLink:
 
     # --- steps ---
 
-    def _call(
+    def _call[T](
         self,
         step: Callable[[], T],
         on_result: Callable[[T], object] = lambda result: None,

@@ -169,5 +169,5 @@ def count_cleartext_drops() -> dict[str, int]:
             f"clear-{where}": sum(rule.packets for rule in readback.list_rules(TABLE, _CLEARTEXT_CHAINS[hook]))
             for hook, where in ((Hook.INPUT, "in"), (Hook.OUTPUT, "out"))
         }
-    except (NftError, OSError):
+    except NftError, OSError:
         return {}

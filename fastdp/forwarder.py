@@ -77,7 +77,7 @@ class VxlanDataPath(ABC):
     def features(self) -> Mapping[str, str]:
         return {HEALTH_FEATURE: "1", UDP_FEATURE: "1", PORT_FEATURE: str(self._mesh_port + 1)}
 
-    def links(self) -> Sequence["FastForwarder"]:
+    def links(self) -> Sequence[FastForwarder]:
         return list(self._links.values())
 
     def set_mtu(self, mtu: int) -> None:
@@ -100,7 +100,7 @@ class VxlanDataPath(ABC):
         """Return whether a link can use this UDP port without `open_port`."""
         return True
 
-    def serves(self, forwarder: "FastForwarder") -> bool:
+    def serves(self, forwarder: FastForwarder) -> bool:
         """Return whether the kernel still exchanges packets with the host of a new link, at its port."""
         return False
 
@@ -113,11 +113,11 @@ class VxlanDataPath(ABC):
         """Return the short id of a peer, or None if it owns none."""
 
     @abstractmethod
-    def register(self, forwarder: "FastForwarder") -> int:
+    def register(self, forwarder: FastForwarder) -> int:
         """Add a link, and return the index of its counters. Raises KernelError."""
 
     @abstractmethod
-    def unregister(self, forwarder: "FastForwarder") -> None: ...
+    def unregister(self, forwarder: FastForwarder) -> None: ...
 
     def expel_peer(self, name: PeerName) -> None:
         """Refuse at once what a peer could still send on its ended links, if this data path encrypts them."""
@@ -143,7 +143,7 @@ class VxlanDataPath(ABC):
     def read_link_counters(self, index: int) -> LinkCounters: ...
 
     @abstractmethod
-    def poll_frames(self, forwarder: "FastForwarder") -> None:
+    def poll_frames(self, forwarder: FastForwarder) -> None:
         """Pass the frames that the kernel has counted on a link to its prober. Later ones must reach it, too."""
 
 

@@ -29,7 +29,7 @@ def find_inherited(device: str) -> InheritedPrograms | None:
         with _open_maps(tc.list_program_ids(socket.if_nametoindex(device))) as maps:
             config = ProgramConfig.unpack(maps["config"].get(KEY.pack(0)))
             hosts = frozenset(format_host(address) for address in maps["sources"].list_keys())
-    except (KeyError, OSError):
+    except KeyError, OSError:
         return None
     return InheritedPrograms(config.ourself, hosts) if config.vxlan_ifindex and hosts else None
 

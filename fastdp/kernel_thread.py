@@ -7,13 +7,10 @@ import asyncio
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from typing import TypeVar
 
 from fastdp.errors import KernelError
 from fastdp.esp import KeyMessageError
 from fastdp.esp_session import IpsecError
-
-T = TypeVar("T")
 
 
 class KernelThread:
@@ -24,7 +21,7 @@ class KernelThread:
         self._executor = ThreadPoolExecutor(1, "fastdp")
         self._is_closed = False
 
-    def call(
+    def call[T](
         self,
         step: Callable[[], T],
         on_result: Callable[[T], object] = lambda result: None,
@@ -47,7 +44,7 @@ class KernelThread:
         """Queue a step after some seconds. Steps may call this too."""
         self._call_on_loop(lambda: self._loop.call_later(seconds, self.call, step))
 
-    async def run(self, step: Callable[[], T]) -> T:
+    async def run[T](self, step: Callable[[], T]) -> T:
         return await asyncio.wrap_future(self._executor.submit(step))
 
     def close(self) -> None:

@@ -107,7 +107,7 @@ class ProgramConfig(NamedTuple):
         return _CONFIG.pack(*self)
 
     @classmethod
-    def unpack(cls, value: bytes | None) -> "ProgramConfig":
+    def unpack(cls, value: bytes | None) -> ProgramConfig:
         """Decode the map's value. A missing one gives zeros."""
         return cls(*_CONFIG.unpack(bytes(_CONFIG.size) if value is None else value))
 
@@ -139,7 +139,7 @@ class KernelRoute(NamedTuple):
         return _PEER.pack(self.next_hop, self.local, self.device, flags, 0, *kinds, self.link, upstream)
 
     @classmethod
-    def unpack(cls, value: bytes) -> "KernelRoute":
+    def unpack(cls, value: bytes) -> KernelRoute:
         next_hop, local, device, _, _, kind, per_peer, _, is_neighbour, link, upstream = _PEER.unpack(value)
         route = cls(KernelPathKind(kind), next_hop, local, device, link, bool(per_peer), bool(is_neighbour))
         return route._replace(upstream=upstream & NO_LINK, retained=bool(upstream & _RETAINED))
@@ -175,7 +175,7 @@ class FloodTree(NamedTuple):
         return _TREE.pack(count, self.sleeve) + struct.pack(f"={count}H", *self.hops).ljust(2 * TREE_HOPS, b"\0")
 
     @classmethod
-    def unpack(cls, value: bytes) -> "FloodTree":
+    def unpack(cls, value: bytes) -> FloodTree:
         count, sleeve = _TREE.unpack_from(value)
         return cls(struct.unpack_from(f"={count}H", value, _TREE.size), bool(sleeve))
 
@@ -189,12 +189,12 @@ class LinkCounters(NamedTuple):
     bytes_in: int = 0
 
     @classmethod
-    def unpack(cls, totals: bytes, link: int) -> "LinkCounters":
+    def unpack(cls, totals: bytes, link: int) -> LinkCounters:
         """Return a link's counters from the result of `sum_traffic`."""
         return cls(*_TRAFFIC.unpack_from(totals, link * _TRAFFIC.size))
 
-    def since(self, earlier: "LinkCounters") -> "LinkCounters":
-        return LinkCounters(*map(operator.sub, self, earlier))
+    def since(self, earlier: LinkCounters) -> LinkCounters:
+        return LinkCounters(*map(operator.sub, self, earlier, strict=True))
 
 
 class RecordedReply(NamedTuple):
@@ -206,7 +206,7 @@ class RecordedReply(NamedTuple):
     size: int  # of the frame
 
     @classmethod
-    def unpack(cls, value: bytes | None) -> "RecordedReply":
+    def unpack(cls, value: bytes | None) -> RecordedReply:
         seen, link, serial, size = _REPLY.unpack(value or bytes(_REPLY.size))
         return cls(seen / 1e9, link, int.from_bytes(serial, "big"), size)
 

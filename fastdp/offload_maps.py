@@ -71,7 +71,7 @@ class OffloadSettings(NamedTuple):
         return _SETTINGS.pack(*self)
 
     @classmethod
-    def unpack(cls, value: bytes | None) -> "OffloadSettings":
+    def unpack(cls, value: bytes | None) -> OffloadSettings:
         """Decode the map's value. A missing one gives zeros."""
         return cls(*_SETTINGS.unpack(value or bytes(_SETTINGS.size)))
 
@@ -88,7 +88,7 @@ class LifetimeTerms(NamedTuple):
         return _TERMS.pack(*self)
 
     @classmethod
-    def unpack(cls, value: bytes | None) -> "LifetimeTerms":
+    def unpack(cls, value: bytes | None) -> LifetimeTerms:
         return cls(*_TERMS.unpack(value or bytes(_TERMS.size)))
 
 
@@ -183,7 +183,7 @@ class KernelBinding(NamedTuple):
         return _BINDING.pack(self.mac, pack_binding_host(self.host), self.port, known_at)
 
     @classmethod
-    def unpack(cls, value: bytes) -> "KernelBinding":
+    def unpack(cls, value: bytes) -> KernelBinding:
         mac, host, port, _ = _BINDING.unpack(value)
         return cls(mac, None if host == _THIS_HOST else PeerName(int.from_bytes(host[:6], "big")), port)
 
@@ -219,7 +219,7 @@ class KernelConnection(NamedTuple):
     is_behind: bool  # conntrack has missed segments
 
     @classmethod
-    def unpack(cls, value: bytes) -> "KernelConnection":
+    def unpack(cls, value: bytes) -> KernelConnection:
         source, destination, *ports, is_ipv6, used, behind = _CONNECTION.unpack(value)
         source_port, destination_port = (int.from_bytes(port, "big") for port in ports)
         ends = unpack_binding_key(source), unpack_binding_key(destination), source_port, destination_port

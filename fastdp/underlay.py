@@ -204,7 +204,7 @@ class UnderlayLinks:
         """Delete an entry as soon as the peer no longer needs it. The VXLAN device receives without one."""
         self._offload.delete_link(short_id)
 
-    def describe_links(self) -> list["DirectReport"]:
+    def describe_links(self) -> list[DirectReport]:
         counters = self._offload.read_direct_counters() if self._hops.is_open else {}
         reports: list[DirectReport] = []
         for name, neighbour in self._neighbours.items():

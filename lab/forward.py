@@ -23,7 +23,7 @@ def open_listener(preferred_port: int = 0) -> socket.socket:
 
 def start(
     enter: Sequence[str], port: int, listener: socket.socket | None = None
-) -> "tuple[subprocess.Popen[bytes], int]":
+) -> tuple[subprocess.Popen[bytes], int]:
     """Start forwarding from a listener, which this closes, or from a free port. Returns the process and the local port.
 
     `enter` makes a command run in the host's namespace. Raises OSError.

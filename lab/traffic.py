@@ -101,7 +101,7 @@ class EchoSession:
         return self.exchanges >= exchanges
 
 
-def _spawn_program(namespace: str, program: str, *arguments: object) -> "subprocess.Popen[str]":
+def _spawn_program(namespace: str, program: str, *arguments: object) -> subprocess.Popen[str]:
     command = [*inside(namespace, *_PYTHON, program), *map(str, arguments)]
     # With its own session it gets as much CPU as a router, however busy the caller is. Source: sched(7), "autogroup".
     return subprocess.Popen(
@@ -114,7 +114,7 @@ def _spawn_program(namespace: str, program: str, *arguments: object) -> "subproc
     )
 
 
-def _start_server(namespace: str, program: str, *arguments: object) -> "subprocess.Popen[str]":
+def _start_server(namespace: str, program: str, *arguments: object) -> subprocess.Popen[str]:
     """Start a program in a namespace, and wait until it prints "ready"."""
     server = _spawn_program(namespace, program, *arguments)
     assert server.stdout is not None
@@ -123,7 +123,7 @@ def _start_server(namespace: str, program: str, *arguments: object) -> "subproce
     return server
 
 
-def _await_output(process: "subprocess.Popen[str]", timeout: float) -> str:
+def _await_output(process: subprocess.Popen[str], timeout: float) -> str:
     timeout *= load_factor()
     try:
         output, errors = process.communicate(timeout=timeout)

@@ -4,9 +4,7 @@ import asyncio
 import concurrent.futures
 import contextlib
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 # A healthy kernel or disk needs about a millisecond.
 _BRIEF_WAIT_S = 0.05
@@ -51,17 +49,17 @@ class StepQueue:
     def __len__(self) -> int:
         return len(self._tasks)
 
-    def submit(self, step: Callable[[], Awaitable[T]]) -> asyncio.Task[T]:
+    def submit[T](self, step: Callable[[], Awaitable[T]]) -> asyncio.Task[T]:
         task = asyncio.create_task(self._run_step(step))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def run(self, step: Callable[[], Awaitable[T]]) -> T:
+    async def run[T](self, step: Callable[[], Awaitable[T]]) -> T:
         """Submit a step, and return its result. It goes on if the caller stops waiting."""
         return await asyncio.shield(self.submit(step))
 
-    async def _run_step(self, step: Callable[[], Awaitable[T]]) -> T:
+    async def _run_step[T](self, step: Callable[[], Awaitable[T]]) -> T:
         async with self._lock:
             return await step()
 
@@ -77,12 +75,12 @@ class OrderedWriter:
     def is_idle(self) -> bool:
         return self._last is None or self._last.done()
 
-    def submit(self, write: Callable[[], T]) -> concurrent.futures.Future[T]:
+    def submit[T](self, write: Callable[[], T]) -> concurrent.futures.Future[T]:
         """Queue a write behind the earlier ones, without waiting."""
         self._last = self._thread.submit(write)
         return self._last
 
-    def write(self, write: Callable[[], T]) -> concurrent.futures.Future[T]:
+    def write[T](self, write: Callable[[], T]) -> concurrent.futures.Future[T]:
         """Queue a write, and wait briefly for it unless an earlier one is unfinished. So a hang costs one such wait."""
         timeout = _BRIEF_WAIT_S if self.is_idle else 0
         concurrent.futures.wait([future := self.submit(write)], timeout)

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from linux.errors import HostError, as_host_error
 
@@ -40,7 +40,6 @@ _INSPECT_COMMANDS = (
 )
 _CONTAINER_ID = r"[0-9a-f]{7,64}"
 _PROCESS_PATH = r"/proc/(\d+)/ns/net"
-T = TypeVar("T")
 _CLONE_NEWNET = 0x40000000
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -137,7 +136,7 @@ def _run_inspect(container: str, command: Sequence[str], keys: Sequence[str]) ->
     try:
         result = subprocess.run((*command, container), capture_output=True, timeout=_INSPECT_TIMEOUT_S, check=True)
         document = json.loads(result.stdout)
-    except (OSError, subprocess.SubprocessError, ValueError):
+    except OSError, subprocess.SubprocessError, ValueError:
         return None
     inspected = document[0] if isinstance(document, list) and document else document
     for key in keys:
@@ -163,7 +162,7 @@ def lock_namespace(namespace: OpenNamespace) -> Iterator[None]:
         fcntl.flock(namespace.descriptor, fcntl.LOCK_UN)
 
 
-def run_in_namespace(namespace: str | int, work: Callable[[], T]) -> T:
+def run_in_namespace[T](namespace: str | int, work: Callable[[], T]) -> T:
     """Call `work` in a thread that has entered the network or UTS namespace with this path or descriptor.
 
     Returns or raises what `work` does. Raises HostError if the namespace cannot be entered.
@@ -171,7 +170,7 @@ def run_in_namespace(namespace: str | int, work: Callable[[], T]) -> T:
     return _run_in_thread(lambda: _enter_namespace(namespace), work)
 
 
-def run_in_new_namespace(work: Callable[[], T]) -> T:
+def run_in_new_namespace[T](work: Callable[[], T]) -> T:
     """Call `work` in a new, empty network namespace, which is destroyed afterwards. Raises HostError."""
 
     def unshare_network() -> None:
@@ -181,7 +180,7 @@ def run_in_new_namespace(work: Callable[[], T]) -> T:
     return _run_in_thread(unshare_network, work)
 
 
-def _run_in_thread(enter: Callable[[], None], work: Callable[[], T]) -> T:
+def _run_in_thread[T](enter: Callable[[], None], work: Callable[[], T]) -> T:
     results: list[T] = []
     errors: list[BaseException] = []
 

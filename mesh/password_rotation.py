@@ -258,7 +258,7 @@ class PasswordRotation(Gossiper):
                 await self._adopt_passwords(
                     tuple(dict.fromkeys((*change.passwords, *before)))[:MAX_PASSWORDS], change.holders
                 )
-        except (ProtocolError, OSError):
+        except ProtocolError, OSError:
             # A password that cannot be stored would be lost at a restart, so it is refused; the sender learns that we
             # lack it.
             self._router.refusals[RefusalReason.CHANGES_REFUSED] += 1

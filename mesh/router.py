@@ -48,7 +48,7 @@ from mesh.topology.states import SERVER_FEATURE, PeerStates
 class _OverlayEvents:
     """Receives the overlay's reports about one connection (`mesh.base.interfaces.ConnectionEvents`)."""
 
-    def __init__(self, router: "Router", connection: Connection) -> None:
+    def __init__(self, router: Router, connection: Connection) -> None:
         self._router = router
         self._connection = connection
 

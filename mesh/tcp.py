@@ -13,7 +13,7 @@ import socket
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from datetime import UTC, datetime
-from ipaddress import ip_address
+from ipaddress import IPv6Address, ip_address
 from random import Random
 from typing import Any
 
@@ -230,7 +230,7 @@ class MeshService:
         dial_port = port if port is not None else self._config.port
         if is_address(host):
             address = ip_address(host)
-            unmapped = address.ipv4_mapped if address.version == 6 else None
+            unmapped = address.ipv4_mapped if isinstance(address, IPv6Address) else None
             return DirectPeer(peer, (address_text((str(unmapped or address), dial_port)),), port is not None)
         try:
             async with asyncio.timeout(self.timing.resolve_timeout):

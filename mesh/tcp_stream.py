@@ -32,7 +32,7 @@ class StreamOwner(Protocol):
     router: Router
     timing: Timing
 
-    def flush_soon(self, stream: "TcpStream") -> None: ...
+    def flush_soon(self, stream: TcpStream) -> None: ...
 
 
 class TcpStream(asyncio.Protocol):
@@ -92,7 +92,7 @@ class TcpStream(asyncio.Protocol):
             self._set_options(stream)
             local = normalise_address(stream.get_extra_info("sockname"))
             remote = normalise_address(stream.get_extra_info("peername"))
-        except (OSError, TypeError):
+        except OSError, TypeError:
             # The peer has reset the connection already.
             stream.abort()
             return

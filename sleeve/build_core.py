@@ -24,7 +24,7 @@ def _has_build_requirements() -> bool:
     command = [*compiler, *flags, f"-I{sysconfig.get_path('include')}", "-E", "-x", "c", "-"]
     try:
         subprocess.run(command, input=b"#include <Python.h>\n#include <sodium.h>\n", capture_output=True, check=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return False
     return True
 

@@ -120,7 +120,7 @@ def _decode_error(record: Any) -> DatagramError:
 class NativeChannel:
     """One link's session in the C extension (`sleeve.path.PacketChannel`)."""
 
-    def __init__(self, path: "NativePath", params: ConnectionParams, events: ChannelEvents, cipher: str) -> None:
+    def __init__(self, path: NativePath, params: ConnectionParams, events: ChannelEvents, cipher: str) -> None:
         self._path = path
         self.serial = next(path.serials)
         self.peer, key = params.remote, params.session_key
@@ -265,7 +265,7 @@ class NativeChannel:
 class NativeTap(TapPort):
     """The TAP port, which the C extension reads. Frames that its table does not cover arrive here."""
 
-    def __init__(self, path: "NativePath", loop: asyncio.AbstractEventLoop, descriptor: int) -> None:
+    def __init__(self, path: NativePath, loop: asyncio.AbstractEventLoop, descriptor: int) -> None:
         super().__init__(loop, descriptor, path.python_counts)
         self._path = path
 
@@ -289,7 +289,7 @@ class NativeTap(TapPort):
 class NativeTable:
     """The C extension's forwarding table (`mesh.overlay.interfaces.UserSpaceForwardingTable`)."""
 
-    def __init__(self, path: "NativePath") -> None:
+    def __init__(self, path: NativePath) -> None:
         self._path = path
         self._relayed = ffi.new("uint64_t[256]")
 

@@ -65,7 +65,7 @@ class SleeveProber:
     def __init__(
         self,
         link: SleeveLink,
-        channel: "PacketChannel",
+        channel: PacketChannel,
         send_special: Callable[[bytes, bool], None],
         ends: tuple[PeerName, PeerName],
         *,

@@ -51,7 +51,7 @@ class _SendQueue:
 class PythonChannel:
     """A link's packet processing in Python (`sleeve.path.PacketChannel`)."""
 
-    def __init__(self, path: "PythonPath", params: ConnectionParams, events: ChannelEvents) -> None:
+    def __init__(self, path: PythonPath, params: ConnectionParams, events: ChannelEvents) -> None:
         ourself, peer, key = path.ourself, params.remote, params.session_key
         session = PlainSession(ourself) if key is None else SealedSession(ourself, key, outbound=params.outbound)
         self._path = path

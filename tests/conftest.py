@@ -48,7 +48,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 @pytest.fixture(autouse=True)
-def _forbid_default_paths() -> Generator[None, None, None]:
+def _forbid_default_paths() -> Generator[None]:
     """Fail a test that creates a file in one of the router's default directories.
 
     All workers share these directories. The sandbox cannot mount over one that does not exist yet, so the file would

@@ -37,7 +37,7 @@ _VARIABLE = re.compile(
 class Shell:
     """A root shell on a host."""
 
-    def __init__(self, process: "subprocess.Popen[str]") -> None:
+    def __init__(self, process: subprocess.Popen[str]) -> None:
         self._process = process
 
     def run(self, command: str) -> tuple[int, str]:

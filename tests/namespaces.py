@@ -5,13 +5,11 @@ import itertools
 import os
 import subprocess
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 from lab.router import wait_until
 from linux.netns import run_in_namespace
 
 _numbers = itertools.count(1)
-T = TypeVar("T")
 
 
 def run(*command: str, check: bool = True) -> str:
@@ -42,6 +40,6 @@ def namespace() -> Iterator[str]:
         run("ip", "netns", "del", name, check=False)
 
 
-def within(name: str, work: Callable[[], T]) -> T:
+def within[T](name: str, work: Callable[[], T]) -> T:
     """Call a function inside a namespace."""
     return run_in_namespace(f"/run/netns/{name}", work)

@@ -2,19 +2,18 @@
 
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 
 from lab.router import Router, peer_name, wait_until
 from tests.clusters import Cluster
 
 # Timeout for convergence. Rings are broadcast on change and gossiped every 30 seconds; the rest is a margin.
 GOSSIP = 90.0
-T = TypeVar("T")
 
 _background_pool = ThreadPoolExecutor(max_workers=16, thread_name_prefix="waiting")
 
 
-def run_in_background(work: Callable[[], T]) -> "Future[T]":
+def run_in_background[T](work: Callable[[], T]) -> Future[T]:
     """Run a blocking call in a background thread. The call must have its own timeout."""
     return _background_pool.submit(work)
 

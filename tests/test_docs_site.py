@@ -22,7 +22,7 @@ ROOT = Path(__file__).parents[1]
 PAGES = re.findall(r"(?m)[ -]([\w/-]+\.md)$", (ROOT / "mkdocs.yml").read_text())
 
 
-def build_site(checkout: Path, site: Path) -> "subprocess.CompletedProcess[str]":
+def build_site(checkout: Path, site: Path) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "mkdocs", "build", "--site-dir", str(site)]
     return subprocess.run(command, cwd=checkout, capture_output=True, text=True, check=False)
 

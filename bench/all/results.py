@@ -37,7 +37,7 @@ class SavedResults:
     def load(self, part: Part) -> Result | None:
         try:
             tables, date, seconds = json.loads(self._find_path(part).read_text())
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             # An interruption may have cut the file short.
             return None
         return Result(decode_tables(tables), date, seconds)

@@ -51,9 +51,9 @@ CLEAN, _REPLY, _QUERY = b"\1\4", b"\1\5", b"\1\6"
 class Mirror(asyncio.Protocol):
     """The link of a `peer` that dials the router, or of whichever peer of the `mesh` the router has dialled."""
 
-    _peer: "SimulatedPeer"
+    _peer: SimulatedPeer
 
-    def __init__(self, peer: "SimulatedPeer | None" = None, mesh: "SimulatedMesh | None" = None) -> None:
+    def __init__(self, peer: SimulatedPeer | None = None, mesh: SimulatedMesh | None = None) -> None:
         self._loop = asyncio.get_running_loop()
         self._accepting_mesh = mesh
         self._connected = asyncio.Event()
@@ -61,7 +61,7 @@ class Mirror(asyncio.Protocol):
         if peer:
             self._bind_peer(peer)
 
-    def _bind_peer(self, peer: "SimulatedPeer") -> None:
+    def _bind_peer(self, peer: SimulatedPeer) -> None:
         if peer.link:
             peer.link.close()
         self._peer, self._mesh, peer.link = peer, peer.mesh, self

@@ -39,7 +39,7 @@ _TICK_SPREAD_S = 0.01
 class SimulatedPeer:
     """One incarnation of the router of the node with this `number`. `link` is its connection to the real router."""
 
-    def __init__(self, mesh: "SimulatedMesh", number: int, version: int = 0) -> None:
+    def __init__(self, mesh: SimulatedMesh, number: int, version: int = 0) -> None:
         self.mesh, self.number, self.version = mesh, number, version
         self.name, self.host = parse_peer_name(peer_name(number)), locate_node(number)
         self.uid, self.short_id = mesh.rng.getrandbits(63), make_short_id(mesh.router_short_id, number)

@@ -136,7 +136,7 @@ class DirectLinks(UnderlayLinks):
         self._offload.set_link(short_id, accepting)
         self._lingering[short_id] = self._loop.time() + TIMING.direct_linger
 
-    def describe_links(self) -> list["DirectReport"]:
+    def describe_links(self) -> list[DirectReport]:
         reports = super().describe_links()
         for name, report in zip(self._neighbours, reports, strict=True):
             if direct := self._direct.get(name):

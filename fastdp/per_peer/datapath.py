@@ -16,7 +16,7 @@ import socket
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from fastdp.codec import HoldCause, make_vni, parse_probe_reply, parse_probe_serial
 from fastdp.diagnostics import describe_path
@@ -33,8 +33,6 @@ from mesh.base.interfaces import ConnectionParams, OverlayError
 from mesh.base.names import PeerName
 from mesh.overlay.bridge_mtu import parse_announced_mtu
 from mesh.overlay.interfaces import Forwarder, ForwarderEvents, ForwardingTopology, KernelSink, PeerRoute
-
-T = TypeVar("T")
 
 _ETH_P_ALL = 3
 _SOL_PACKET, _PACKET_IGNORE_OUTGOING = 263, 23
@@ -65,7 +63,7 @@ class TunnelEnds(NamedTuple):
         return " ".join(map(str, self))
 
     @classmethod
-    def parse(cls, alias: str) -> "TunnelEnds":
+    def parse(cls, alias: str) -> TunnelEnds:
         """Parse a device's alias. Raises ValueError."""
         own_id, peer_id, local, remote, port = alias.split()
         return cls(int(own_id), int(peer_id), local, remote, int(port))
@@ -282,7 +280,7 @@ class PerPeerDataPath(VxlanDataPath):
         self._change_device(device, partial(self._backend.create_device, ends, vnis), record_ifindex)
         return device
 
-    def _change_device(self, device: _PeerDevice, change: Callable[[], T], record: Callable[[T], None]) -> None:
+    def _change_device[T](self, device: _PeerDevice, change: Callable[[], T], record: Callable[[T], None]) -> None:
         """Run `change` in the thread, and pass its result to `record`. Raises KernelError, unless that comes late."""
         future = self._writer.write(change)
         if future.done():

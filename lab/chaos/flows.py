@@ -100,7 +100,7 @@ class Datagrams:
         endpoints: tuple[Endpoint, Endpoint],
         source: tuple[str, int],
         target: tuple[str, int],
-        requests: "Datagrams | None" = None,
+        requests: Datagrams | None = None,
     ) -> None:
         self._sender, self.receiver = sockets
         self._from, self._to = endpoints

@@ -141,14 +141,14 @@ def _run_scenarios(
     command = [*ISOLATE, sys.executable, "-P", "-m", "lab.differential.worker"]
     workers = [subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) for _ in jobs]
 
-    def relay(job: Job, worker: "subprocess.Popen[bytes]") -> None:
+    def relay(job: Job, worker: subprocess.Popen[bytes]) -> None:
         assert worker.stdin and worker.stdout
         try:
             with worker.stdin:
                 pickle.dump(job, worker.stdin)
             for _ in job.rounds:
                 results.put((job.variant, pickle.load(worker.stdout)))
-        except (EOFError, OSError, pickle.UnpicklingError):
+        except EOFError, OSError, pickle.UnpicklingError:
             results.put((job.variant, None))
 
     with ThreadPoolExecutor(len(jobs)) as threads:

@@ -9,7 +9,7 @@ import struct
 from collections.abc import Callable, Mapping
 from ipaddress import ip_address
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from lab.differential.conditions import JUDGED_FRAME
 from lab.differential.packets import Endpoint
@@ -19,7 +19,6 @@ from linux.netlink import codec
 from linux.netlink.session import Session
 from linux.netns import run_in_namespace
 
-T = TypeVar("T")
 _CT_GET = 0x101
 _CTA_TUPLE_ORIG, _CTA_TUPLE_REPLY, _CTA_STATUS, _CTA_PROTOINFO, _CTA_TIMEOUT, _CTA_MARK = 1, 2, 3, 4, 7, 8
 _SEEN_REPLY, _ASSURED = 2, 4
@@ -54,7 +53,7 @@ class Connection(NamedTuple):
     reply: tuple[Endpoint, Endpoint]
 
 
-def call_within(namespace: str, work: Callable[[], T]) -> T:
+def call_within[T](namespace: str, work: Callable[[], T]) -> T:
     return run_in_namespace(str(NETNS / namespace), work)
 
 

@@ -70,7 +70,7 @@ class Cluster:
         """End the cluster, and remove all its traces."""
         self.enclosure.close()
 
-    def run(self, *command: str, stdin: str = "", timeout: float = TIMEOUT_S) -> "subprocess.CompletedProcess[str]":
+    def run(self, *command: str, stdin: str = "", timeout: float = TIMEOUT_S) -> subprocess.CompletedProcess[str]:
         """Run an administrator's command in the checkout, and return its exit code and output."""
         words, limit = [*self.enter, *command], timeout * load_factor()
         return subprocess.run(words, input=stdin, capture_output=True, text=True, timeout=limit, check=False)

@@ -98,7 +98,7 @@ class ClusterSet:
         with ThreadPoolExecutor() as pool:
             list(pool.map(function, self.clusters.values()))
 
-    def run(self, *command: str, stdin: str = "", timeout: float = TIMEOUT_S) -> "subprocess.CompletedProcess[str]":
+    def run(self, *command: str, stdin: str = "", timeout: float = TIMEOUT_S) -> subprocess.CompletedProcess[str]:
         """Run a command of the administrator of all clusters in the checkout, and return its exit code and output."""
         words, limit = [*self.enter, *command], timeout * load_factor()
         return subprocess.run(words, input=stdin, capture_output=True, text=True, timeout=limit, check=False)

@@ -87,7 +87,7 @@ class ProgramInfo(NamedTuple):
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-def _call(command: _Command, attributes: "ctypes.Array[ctypes.c_char] | bytes") -> int:
+def _call(command: _Command, attributes: ctypes.Array[ctypes.c_char] | bytes) -> int:
     if _SYS_BPF is None:
         raise BpfError(errno.ENOSYS, f"no bpf(2) known for {_MACHINE}")
     buffer = ctypes.create_string_buffer(attributes, len(attributes)) if isinstance(attributes, bytes) else attributes
@@ -98,7 +98,7 @@ def _call(command: _Command, attributes: "ctypes.Array[ctypes.c_char] | bytes") 
     return result
 
 
-def _call_on_element(command: _Command, attributes: "ctypes.Array[ctypes.c_char] | bytes") -> bool:
+def _call_on_element(command: _Command, attributes: ctypes.Array[ctypes.c_char] | bytes) -> bool:
     """Run a map's command. Return False if the map has no such element, or no further one."""
     try:
         _call(command, attributes)
@@ -133,7 +133,7 @@ class BpfMap:
         )
 
     @classmethod
-    def create(cls, info: MapInfo) -> "BpfMap":
+    def create(cls, info: MapInfo) -> BpfMap:
         """Create a map. Raises BpfError."""
         attributes = _MAP_CREATE.pack(
             info.kind, info.key_size, info.value_size, info.max_entries, info.flags, 0, 0, _encode_name(info.name)

@@ -172,7 +172,7 @@ def is_active() -> bool:
     """Return whether the kernel tracks any connection in this namespace."""
     try:
         return int(_COUNT_SYSCTL.read_text()) > 0
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 
@@ -211,8 +211,8 @@ def _get_family(flow: FiveTuple) -> int:
 
 
 def _encode_tuple(kind: int, flow: FiveTuple) -> bytes:
-    addresses = codec.nested(_CTA_TUPLE_IP, *map(codec.attribute, _CTA_IP[_get_family(flow)], flow[:2]))
-    ports = map(codec.be16, (_CTA_PROTO_SRC_PORT, _CTA_PROTO_DST_PORT), flow[2:4])
+    addresses = codec.nested(_CTA_TUPLE_IP, *map(codec.attribute, _CTA_IP[_get_family(flow)], flow[:2], strict=True))
+    ports = map(codec.be16, (_CTA_PROTO_SRC_PORT, _CTA_PROTO_DST_PORT), flow[2:4], strict=True)
     transport = codec.nested(_CTA_TUPLE_PROTO, codec.attribute(_CTA_PROTO_NUM, bytes((flow.protocol,))), *ports)
     return codec.nested(kind, addresses, transport)
 

@@ -93,7 +93,7 @@ class Transaction:
         self.messages: list[NftMessage] = []
         self._set_ids = itertools.count(1)
 
-    def __enter__(self) -> "Transaction":
+    def __enter__(self) -> Transaction:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *details: object) -> None:

@@ -70,7 +70,7 @@ class NftSession:
         """Our netlink port ID, which the notifications of our own changes carry as their sender."""
         return int(self._session.socket.getsockname()[0])
 
-    def __enter__(self) -> "NftSession":
+    def __enter__(self) -> NftSession:
         return self
 
     def __exit__(self, *error: object) -> None:

@@ -53,7 +53,7 @@ class ProbeEvents(Protocol):
     def on_heartbeat_missed(self) -> None:
         """The peer's heartbeat is overdue, which is the only sign of a failure on an idle link."""
 
-    def on_reply(self, prober: "Prober", serial: int) -> None:
+    def on_reply(self, prober: Prober, serial: int) -> None:
         """The reply to a probe, or a receipt, has arrived directly from the peer."""
 
     def on_keepalive(self, number: int) -> None:

@@ -45,7 +45,7 @@ class Backoff(NamedTuple):
     factor: float = 2.0
     jitter: tuple[float, float] = (1.0, 1.0)  # bounds a random factor, which keeps clients from retrying in step
 
-    def delay(self, failures: int, rng: "Random | None" = None) -> float:
+    def delay(self, failures: int, rng: Random | None = None) -> float:
         """The wait after this many consecutive failures (1 or more). Without `rng` it has no jitter."""
         # The exponent is capped so that the power cannot overflow.
         delay = min(self.initial * self.factor ** min(failures - 1, 100), self.maximum)

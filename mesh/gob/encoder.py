@@ -179,7 +179,7 @@ class Encoder:
         self._parts: list[bytes] = []
         self._ids: dict[int, tuple[int, Kind]] = {}
 
-    def add(self, kind: Kind, value: Any) -> "Encoder":
+    def add(self, kind: Kind, value: Any) -> Encoder:
         """Append one value; returns the encoder."""
         preamble = _preamble_of(kind)
         prefix = preamble.prefix

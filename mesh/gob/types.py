@@ -39,15 +39,15 @@ BUILTIN: Mapping[int, Basic] = {b.wire: b for b in (BOOL, INT, UINT, FLOAT, BYTE
 class ListOf(NamedTuple):
     """A slice: a Python list. With `length`, an array of exactly that many."""
 
-    element: "Kind"
+    element: Kind
     length: int | None = None
 
 
 class MapOf(NamedTuple):
     """A map: a Python dict, or a list of pairs where keys cannot be hashed."""
 
-    key: "Kind"
-    value: "Kind"
+    key: Kind
+    value: Kind
 
 
 class Opaque(NamedTuple):
@@ -61,7 +61,7 @@ class StructField(NamedTuple):
 
     name: str
     attribute: str
-    kind: "Kind"
+    kind: Kind
     optional: bool = False
 
 

@@ -20,7 +20,7 @@ class Stream(Protocol):
 
     elements: int
 
-    def interface_value(self, cursor: "Cursor") -> Any:
+    def interface_value(self, cursor: Cursor) -> Any:
         """Read a value whose type is defined only in the stream."""
 
 

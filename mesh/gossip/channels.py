@@ -91,7 +91,7 @@ class GossipChannel:
 
     __slots__ = ("_channels", "name")
 
-    def __init__(self, channels: "Channels", name: str) -> None:
+    def __init__(self, channels: Channels, name: str) -> None:
         self._channels = channels
         self.name = name
 

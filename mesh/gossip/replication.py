@@ -22,7 +22,7 @@ import contextlib
 import math
 from collections.abc import Callable, Collection, Iterable
 from hashlib import blake2b
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from mesh.base.errors import ProtocolError
 from mesh.base.interfaces import GossipError
@@ -32,8 +32,6 @@ from mesh.gossip.channels import GossipChannel
 from mesh.gossip.versions import VERSION as VERSION
 from mesh.gossip.versions import Version as Version
 from mesh.session.messages import MAX_MESSAGE_BYTES
-
-Content = TypeVar("Content")
 
 _MASK = (1 << 64) - 1
 # The maximum number of full states in one message, and the size beyond which the message is split.
@@ -47,7 +45,7 @@ _MAX_DEFERRED = 64
 _MAX_REQUESTS = 4
 
 
-class Update(NamedTuple, Generic[Content]):
+class Update[Content](NamedTuple):
     """The changes from the version with the number `base` to `version`; with base 0 the full state."""
 
     version: Version
@@ -55,7 +53,7 @@ class Update(NamedTuple, Generic[Content]):
     content: Content
 
 
-class Updates(NamedTuple, Generic[Content]):
+class Updates[Content](NamedTuple):
     """An origin's change, or the response to a request."""
 
     updates: list[Update[Content]]
@@ -74,7 +72,7 @@ class RepairRequest(NamedTuple):
     versions: list[Version] | None
 
 
-class Codec(Protocol[Content]):
+class Codec[Content](Protocol):
     """The wire format of a channel."""
 
     def encode(self, message: VersionDigest | RepairRequest | Updates[Content]) -> bytes: ...
@@ -83,7 +81,7 @@ class Codec(Protocol[Content]):
         """Decode a message; None for one of another kind. Raises ProtocolError."""
 
 
-class ReplicaStore(Protocol[Content]):
+class ReplicaStore[Content](Protocol):
     """The states of all origins."""
 
     def apply(self, update: Update[Content]) -> None:
@@ -137,7 +135,7 @@ class Advertiser:
                     self._channel.unicast(name, state)
 
 
-class Replica(Generic[Content]):
+class Replica[Content]:
     """One router's copy of a channel's state, and the channel's gossiper (`mesh.base.interfaces.Gossiper`).
 
     `open_channel` is `Router.open_channel`. `other_unicast(sender, message)` gets the unicasts that `codec` declines.

@@ -29,13 +29,13 @@ _RESET_COPIES = 2
 class AssociationOwner(Protocol):
     """An association's calls to `mesh.nat.hole_punching.HolePunching`."""
 
-    def on_verified(self, association: "Association", address: Address, mapped: Address) -> None:
+    def on_verified(self, association: Association, address: Address, mapped: Address) -> None:
         """The peer receives at `address`, and sees our datagrams come from `mapped`."""
 
-    def on_stream_requested(self, association: "Association", address: Address) -> None:
+    def on_stream_requested(self, association: Association, address: Address) -> None:
         """The offerer has begun the stream on this verified path."""
 
-    def on_closed(self, association: "Association") -> None:
+    def on_closed(self, association: Association) -> None:
         """The association has ended; called once."""
 
     def request_review(self) -> None:

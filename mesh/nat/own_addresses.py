@@ -14,7 +14,6 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping
 from functools import lru_cache
 from ipaddress import ip_address
-from typing import TypeVar
 
 from mesh.base.names import PeerName, address_text, host_of
 from mesh.nat.interfaces import Address
@@ -24,7 +23,6 @@ from mesh.session.connection import Connection
 from mesh.topology.local_router import LocalRouter
 
 _MAX_OF_EACH_TYPE = MAX_CANDIDATES // 2
-_Key = TypeVar("_Key", str, Address)
 
 
 class OwnAddresses:
@@ -144,7 +142,7 @@ def _classify_mapping(reports: Mapping[Connection, Address]) -> NatMapping:
     return NatMapping.ENDPOINT_DEPENDENT if max(map(len, comparable)) > 1 else NatMapping.ENDPOINT_INDEPENDENT
 
 
-def _rank(counts: Counter[_Key]) -> list[_Key]:
+def _rank[Key: (str, Address)](counts: Counter[Key]) -> list[Key]:
     """The most common first, in a stable order."""
     return sorted(counts, key=lambda key: (-counts[key], key))
 

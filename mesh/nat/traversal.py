@@ -196,7 +196,7 @@ class NatTraversal(Gossiper):
 
     # --- hole punching ---
 
-    def _load_punching(self) -> "HolePunching | None":
+    def _load_punching(self) -> HolePunching | None:
         if self._punching is None and self._port is not None and not self._stopped:
             from mesh.nat.association import Endpoint
             from mesh.nat.destinations import UnverifiedDestinations

@@ -98,7 +98,7 @@ def choose_best(slots: Sequence[Slot]) -> int | None:
 class _SlotEvents:
     """Receives a forwarder's events for its slot (`mesh.overlay.interfaces.ForwarderEvents`)."""
 
-    def __init__(self, connection: "DataPathConnection", index: int) -> None:
+    def __init__(self, connection: DataPathConnection, index: int) -> None:
         self._connection = connection
         self._index = index
         self._slot = connection.slots[index]
@@ -138,7 +138,7 @@ class _SlotEvents:
 class DataPathConnection:
     """One connection's data paths (`mesh.base.interfaces.OverlayConnection`)."""
 
-    def __init__(self, selection: "DataPathSelection", params: ConnectionParams, events: ConnectionEvents) -> None:
+    def __init__(self, selection: DataPathSelection, params: ConnectionParams, events: ConnectionEvents) -> None:
         self._selection = selection
         self.events = events
         self.remote = params.remote

@@ -58,8 +58,8 @@ class LinkTraffic(NamedTuple):
     frames_in: int = 0
     frames_out: int = 0
 
-    def plus(self, other: "LinkTraffic") -> "LinkTraffic":
-        return LinkTraffic(*map(operator.add, self, other))
+    def plus(self, other: LinkTraffic) -> LinkTraffic:
+        return LinkTraffic(*map(operator.add, self, other, strict=True))
 
 
 class Forwarder(OverlayConnection, Protocol):
@@ -125,7 +125,7 @@ class DataPath(Protocol):
     def traits(self) -> PathTraits: ...
 
     @property
-    def table(self) -> "ForwardingTable | None":
+    def table(self) -> ForwardingTable | None:
         """The table by which the data path forwards without Python, if any. See also `KernelForwardingTable`."""
 
     @property
@@ -135,7 +135,7 @@ class DataPath(Protocol):
     def features(self) -> Mapping[str, str]:
         """Return further features to announce in the handshake."""
 
-    def attach(self, sink: "KernelSink") -> None:
+    def attach(self, sink: KernelSink) -> None:
         """Set the receiver of arriving frames, and start. Called once, before the first `prepare`."""
 
     def prepare(self, params: ConnectionParams, events: ForwarderEvents) -> Forwarder:

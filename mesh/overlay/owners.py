@@ -127,7 +127,7 @@ def _read_version(rows: Rows) -> int:
     """Return the third field of the header, or 0."""
     try:
         return int(rows.get("", "").split(" ")[2])
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         return 0
 
 

@@ -15,7 +15,6 @@ Source: docs/protocol/topology.md, "Routes".
 
 from collections.abc import Callable, Collection, Container, Hashable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Generic, TypeVar
 
 from mesh.base.names import PeerName
 from mesh.overlay.datapath_selection import DataPathConnection
@@ -32,7 +31,6 @@ from mesh.overlay.interfaces import (
 # A hold lasts for turns of the event loop, and not only for a time: a starved or suspended router has not read its
 # queues either. Each turn reads 64 frames from each queue, so a hold outlasts a TAP's full queue of 1,000.
 _HOLD_S, _HOLD_TURNS = 0.1, 20
-Key = TypeVar("Key", bound=Hashable)
 Later = Callable[[float, Callable[[], None]], object]
 
 # How long the floods of a source are dropped after its parent has changed. It covers the delay of a copy at a busy
@@ -40,7 +38,7 @@ Later = Callable[[float, Callable[[], None]], object]
 HOLD_DOWN_S = 0.05
 
 
-class DrainHold(Generic[Key]):
+class DrainHold[Key: Hashable]:
     """Remembers what the kernel has flooded, for as long as copies of those frames may be queued for user space.
 
     The kernel floods a frame at once, and queues a copy for the remaining next hops. The copy does not record which

@@ -93,7 +93,7 @@ class Streams(Protocol):
 class TcpForwarder:
     """The data path on one connection (`mesh.overlay.interfaces.Forwarder`)."""
 
-    def __init__(self, path: "TcpDataPath", params: ConnectionParams, events: ForwarderEvents) -> None:
+    def __init__(self, path: TcpDataPath, params: ConnectionParams, events: ForwarderEvents) -> None:
         self._path = path
         self._events = events
         self.peer = params.remote

@@ -77,22 +77,22 @@ class ConnectionState(Enum):
 class ConnectionOwner(Protocol):
     """The connection's calls to the router."""
 
-    def on_header_received(self, connection: "Connection") -> None:
+    def on_header_received(self, connection: Connection) -> None:
         """The other end speaks our protocol. Nothing but our own header has been sent yet."""
 
-    def on_handshake_complete(self, connection: "Connection") -> None:
+    def on_handshake_complete(self, connection: Connection) -> None:
         """The peer is identified and authenticated. Raises MeshError to refuse it."""
 
-    def on_message(self, connection: "Connection", tag: int, payload: bytes) -> None:
+    def on_message(self, connection: Connection, tag: int, payload: bytes) -> None:
         """A message arrived. Raises MeshError if the connection must end."""
 
-    def on_handshake_failed(self, connection: "Connection", error: Exception) -> None:
+    def on_handshake_failed(self, connection: Connection, error: Exception) -> None:
         """An inbound connection ended during the handshake; `on_closed` follows."""
 
-    def on_closed(self, connection: "Connection", error: Exception) -> None:
+    def on_closed(self, connection: Connection, error: Exception) -> None:
         """The connection ended with this error; called once."""
 
-    def on_writable(self, connection: "Connection") -> None:
+    def on_writable(self, connection: Connection) -> None:
         """The stream can take more bytes."""
 
 
@@ -332,7 +332,7 @@ class Connection:
         self.last_received_at = self._scheduler.now()
         self._cancel_timeout()
 
-    def resume_admission(self, admit: Callable[["Connection"], None]) -> None:
+    def resume_admission(self, admit: Callable[[Connection], None]) -> None:
         """Make the owner's deferred decision, and handle the messages that have waited for it."""
         messages, self._deferred = self._deferred, []
         try:

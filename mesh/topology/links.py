@@ -72,7 +72,7 @@ class PackedLinks(Mapping[PeerName, ListedLink]):
             _decode_link(self.raw[start:end]) for start, end in compress(spans, map(names.__contains__, self._names))
         ]
 
-    def apply_changes(self, changed: "PackedLinks", removed: Iterable[PeerName]) -> "PackedLinks":
+    def apply_changes(self, changed: PackedLinks, removed: Iterable[PeerName]) -> PackedLinks:
         """Return a copy in which the `changed` links replace or join ours. No other link is decoded."""
         names, sizes, body = self._names, self._sizes, self.raw[self._start :]
         touched = {*changed, *removed}

@@ -60,7 +60,7 @@ class PeerEntry:
 
     def with_changes(
         self, *, version: int, short_id: int | None = None, links: Mapping[PeerName, ListedLink] | None = None
-    ) -> "PeerEntry":
+    ) -> PeerEntry:
         short_id, has_short_id = (self.short_id, self.has_short_id) if short_id is None else (short_id, True)
         links = self.links if links is None else links
         return PeerEntry(self.name, self.nickname, self.uid, version, short_id, has_short_id, links)

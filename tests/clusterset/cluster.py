@@ -77,7 +77,7 @@ class Pod:
 class GatewayPod(Pod):
     """A replica of the gateway."""
 
-    process: "subprocess.Popen[bytes]"
+    process: subprocess.Popen[bytes]
     log_file: Path
 
     @property
@@ -150,13 +150,13 @@ class KubeCluster:
         else:
             self._deploy_gateways(gateways, {"mesh_id": os.urandom(MESH_ID_BYTES), "secret": b"", **settings})
 
-    def join(self, inviter: "KubeCluster", *, gateways: Sequence[int] = (1,), **settings: Any) -> None:
+    def join(self, inviter: KubeCluster, *, gateways: Sequence[int] = (1,), **settings: Any) -> None:
         """Join the inviter's mesh. The arguments are those of `invite`."""
         token = dataclasses.asdict(issue_token(inviter.settings, inviter.settings.invitations[-1]))
         token["inviter_addresses"] = token.pop("addresses")
         self._deploy_gateways(gateways, token | settings)
 
-    def restore_secret(self, original: "KubeCluster") -> None:
+    def restore_secret(self, original: KubeCluster) -> None:
         """Start a gateway with a backup of another cluster's Secret."""
         self.settings, metadata = original.settings, {"name": OBJECT_NAME, "namespace": NAMESPACE}
         backup = original.api.objects.get("secrets", OBJECT_NAME, NAMESPACE)["data"]
@@ -307,7 +307,7 @@ class KubeCluster:
 
     def _spawn(
         self, prefix: Sequence[str], arguments: Sequence[str], account: str, variables: Mapping[str, str], log: Path
-    ) -> "subprocess.Popen[bytes]":
+    ) -> subprocess.Popen[bytes]:
         """Start `weave-kube` with the token of a service account."""
         inherited = {name: os.environ[name] for name in ("PATH", "PYTHONPATH", "HOME", "LANG") if name in os.environ}
         api = {"WEAVE_KUBE_API": self.api.url, "WEAVE_KUBE_TOKEN_FILE": str(self._directory / account)}
@@ -339,7 +339,7 @@ class KubeCluster:
             process.wait()
 
 
-def _await_start(name: str, process: "subprocess.Popen[bytes] | None", is_responding: Callable[[], bool]) -> None:
+def _await_start(name: str, process: subprocess.Popen[bytes] | None, is_responding: Callable[[], bool]) -> None:
     assert process is not None
     wait_until(f"{name} starts", lambda: process.poll() is not None or is_responding(), TIMEOUT_S, 0.05)
     assert process.poll() is None, f"{name} has exited"

@@ -69,7 +69,7 @@ class Runtime:
     """A running containerd."""
 
     directory: Path
-    process: "subprocess.Popen[bytes]"
+    process: subprocess.Popen[bytes]
     channel: Any
     made: list[str] = field(default_factory=list)
 

@@ -55,7 +55,7 @@ def test_libcni_adds_checks_and_deletes_a_pod(program: Path, router: Path, tmp_p
     )
     variables = {**os.environ, "WEAVE_CNI_SOCKET": str(router / "weaver.sock"), "WEAVE_CNI_SPOOL": str(router / "cni")}
 
-    def call(command: str, pod: str) -> "subprocess.CompletedProcess[str]":
+    def call(command: str, pod: str) -> subprocess.CompletedProcess[str]:
         words = [str(conflist), str(tmp_path), f"{tmp_path}/cache", command, f"lib-{version}", str(NETNS / pod), "eth0"]
         return subprocess.run([program, *words], env=variables, capture_output=True, text=True, check=False, timeout=99)
 

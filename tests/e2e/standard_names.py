@@ -42,7 +42,7 @@ def _is_standard(name: str) -> bool:
 def _exists(name: str) -> bool:
     try:
         pkgutil.resolve_name(name)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return False
     return True
 

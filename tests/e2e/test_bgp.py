@@ -143,7 +143,7 @@ class DataCentre:
         flags = (f"--export-routes={TABLE}", f"--no-masq-to={outside}", "--no-masq-local", "--direct-routing=routed")
         self.testbed.start(rack, [3 - rack], "--ipalloc-range6=fd32::/64", *flags)
 
-    def start_host_bird(self, rack: int) -> "subprocess.Popen[bytes]":
+    def start_host_bird(self, rack: int) -> subprocess.Popen[bytes]:
         """Run BIRD as the chart does: with the routers of all racks as peers, and as another user."""
         directory = self.testbed.directory / f"bird{rack}"
         directory.mkdir(exist_ok=True)
@@ -153,7 +153,7 @@ class DataCentre:
         command = (f"--table={TABLE}", f"--as={HOST_AS[rack]}", *peers)
         return self._spawn(*inside(self.testbed.underlay.host(rack).namespace, *confine, *command))
 
-    def _spawn(self, *command: str) -> "subprocess.Popen[bytes]":
+    def _spawn(self, *command: str) -> subprocess.Popen[bytes]:
         process = subprocess.Popen(command, env={**os.environ, "PATH": _PATH})
         self._cleanup.callback(process.wait)
         self._cleanup.callback(process.terminate)

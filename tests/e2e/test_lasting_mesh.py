@@ -18,7 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import pytest
 
@@ -39,7 +39,6 @@ SEEDS = [int(seed) for seed in os.environ.get("WEAVE_TEST_SEEDS", "2 3").split()
 BEYOND_REPAIR = {"fastdp-unavailable", "relayed-without-udp", "relayed-across-nat"}
 # The remedy for these is to unblock UDP, which comes last.
 NEEDS_UDP = {"frames-over-tcp", "connection-pending", "link-dead"}
-T = TypeVar("T")
 
 
 class Host(NamedTuple):
@@ -51,7 +50,7 @@ class Host(NamedTuple):
         return json.loads(self.machine.weave("doctor", "--json", check=False))["Findings"] or []
 
 
-def in_parallel(action: Callable[[Host], T], hosts: Iterable[Host]) -> list[T]:
+def in_parallel[T](action: Callable[[Host], T], hosts: Iterable[Host]) -> list[T]:
     with ThreadPoolExecutor() as pool:
         return list(pool.map(action, hosts))
 

@@ -55,7 +55,7 @@ class Client(threading.Thread):
                     self.open = before
                     self._send_request(connection, "DELETE")
                     self.acknowledged[self.open] = None
-        except (OSError, http.client.HTTPException, LabError):
+        except OSError, http.client.HTTPException, LabError:
             return
         finally:
             connection.close()

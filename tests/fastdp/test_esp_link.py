@@ -118,7 +118,7 @@ class Host:
 
     name, mtu, log = "fastdp", 1376, logging.getLogger("test.esp")
     has_link_mtus = False
-    peer: "Host"
+    peer: Host
 
     def __init__(self, clock: Clock, number: int, *, supports_udp: bool) -> None:
         self.loop, self.ourself, self.xfrm = clock, number, Kernel()
@@ -234,7 +234,7 @@ class Socket:
     def sendmsg(self, buffers: list[bytes], ancillary: object) -> None:
         self.send(buffers[0])
 
-    def __enter__(self) -> "Socket":
+    def __enter__(self) -> Socket:
         return self
 
     def close(self, *error: object) -> None:

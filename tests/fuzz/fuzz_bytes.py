@@ -26,7 +26,7 @@ _AREAS = [module.name for module in pkgutil.iter_modules([str(_ROOT / "tests" / 
 _PACKAGES = [module.name for module in pkgutil.iter_modules([str(_ROOT)]) if module.ispkg and module.name != "tests"]
 
 
-def load_targets(selection: list[str]) -> dict[str, "Target"]:
+def load_targets(selection: list[str]) -> dict[str, Target]:
     """Import the targets that are named as AREA or AREA.TARGET, with coverage instrumentation."""
     targets: dict[str, Target] = {}
     for word in selection:
@@ -43,7 +43,7 @@ def load_targets(selection: list[str]) -> dict[str, "Target"]:
     return targets
 
 
-def write_seeds(targets: dict[str, "Target"], folder: Path) -> None:
+def write_seeds(targets: dict[str, Target], folder: Path) -> None:
     """Write each target's seeds, prefixed with the byte that selects it."""
     for index, (name, target) in enumerate(targets.items()):
         for number, seed in enumerate((b"", *target.seeds)):

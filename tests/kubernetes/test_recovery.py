@@ -90,7 +90,7 @@ def test_traffic_and_policy_survive_a_restart_without_the_api_server(cluster: Cl
     def has_ended(container: str) -> bool:
         try:
             os.kill(last.find_container_pid(container), signal.SIGKILL)
-        except (LabError, ProcessLookupError):
+        except LabError, ProcessLookupError:
             return True
         return False
 

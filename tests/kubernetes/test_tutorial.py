@@ -130,7 +130,7 @@ def _check_cluster_egress(cluster: Cluster) -> None:
 
 
 def _check_admission_policy(cluster: Cluster) -> None:
-    def try_creating(action: str, peer: dict[str, Any]) -> "subprocess.CompletedProcess[str]":
+    def try_creating(action: str, peer: dict[str, Any]) -> subprocess.CompletedProcess[str]:
         document = json.dumps(_define_egress_policy({"action": action, "to": [peer]}))
         return cluster.run("kubectl", "create", "--dry-run=server", "-f", "-", stdin=document)
 

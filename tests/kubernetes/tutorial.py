@@ -28,7 +28,7 @@ class TutorialReader:
     """
 
     def __init__(
-        self, page: str, run: "Callable[..., subprocess.CompletedProcess[str]]", directory: Path, varying: str
+        self, page: str, run: Callable[..., subprocess.CompletedProcess[str]], directory: Path, varying: str
     ) -> None:
         self.variables: dict[str, str] = {}
         self._steps = {

@@ -53,7 +53,7 @@ def _fire(timer: Timer) -> None:
 class _Link:
     """A host's link to a neighbour (`mesh.overlay.datapath_selection.DataPathConnection`)."""
 
-    def __init__(self, host: "Host", hop: PeerName) -> None:
+    def __init__(self, host: Host, hop: PeerName) -> None:
         self._host = host
         self._hop = hop
 

@@ -1,15 +1,12 @@
 """Runs `PasswordRotation` in the simulator, where no event loop runs and storing takes no time."""
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
 
 from mesh.password_rotation import PasswordRotation
 from mesh.router import Router
 
-T = TypeVar("T")
 
-
-def complete(step: Awaitable[T]) -> T:
+def complete[T](step: Awaitable[T]) -> T:
     """Return the result of a coroutine that waits for nothing."""
     try:
         next(step.__await__())

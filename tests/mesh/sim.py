@@ -12,7 +12,6 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from random import Random
-from typing import TypeVar
 
 from mesh.base.config import LIMITS, Limits, MeshConfig
 from mesh.base.errors import MeshError
@@ -101,7 +100,7 @@ class SimOverlay:
     def features(self) -> Mapping[str, str]:
         return {"Overlays": "sleeve"}
 
-    def prepare_connection(self, params: ConnectionParams, events: ConnectionEvents) -> "SimOverlayConnection":
+    def prepare_connection(self, params: ConnectionParams, events: ConnectionEvents) -> SimOverlayConnection:
         return SimOverlayConnection(self, params.remote, events)
 
     def on_routes_changed(self) -> None:
@@ -117,7 +116,7 @@ class SimOverlay:
 class _NodeOverlay(SimOverlay):
     """The data path of a node, subject to the faults of its network."""
 
-    def __init__(self, node: "Node") -> None:
+    def __init__(self, node: Node) -> None:
         super().__init__(node.timers, node.network.base_latency)
         self._node = node
 
@@ -192,7 +191,7 @@ class SimOverlayConnection:
 class SimWire:
     """One end of a stream (`mesh.session.connection.Wire`)."""
 
-    def __init__(self, network: "Network", owner: "Node") -> None:
+    def __init__(self, network: Network, owner: Node) -> None:
         self.network = network
         self.owner = owner
         self.other: SimWire | None = None
@@ -304,7 +303,7 @@ class Node:
     # Whether it takes entries that another router of the network has decoded already.
     shares_entries = True
 
-    def __init__(self, network: "Network", number: int, uid: int, **changes: object) -> None:
+    def __init__(self, network: Network, number: int, uid: int, **changes: object) -> None:
         self.network = network
         self.number = number
         self.address = address_of(number)
@@ -351,7 +350,7 @@ class Node:
     def tables_changed(self) -> None:
         """The router's routes or links changed."""
 
-    def connect(self, others: Iterable["Node"]) -> None:
+    def connect(self, others: Iterable[Node]) -> None:
         self.router.connection_maker.add_direct_peers([DirectPeer(o.address, (o.address,), True) for o in others])
 
     def _dial(self, address: str, attempt: int) -> None:
@@ -375,7 +374,7 @@ class Node:
     def _fail_dial(self, address: str, reason: str) -> None:
         self.router.connection_maker.on_dial_failed(address, MeshError(f"dial tcp :0->{address}: {reason}"))
 
-    def _open_stream(self, other: "Node", address: str, attempt: int) -> None:
+    def _open_stream(self, other: Node, address: str, attempt: int) -> None:
         ours, theirs = SimWire(self.network, self), SimWire(self.network, other)
         ours.other, theirs.other = theirs, ours
         port = 1024 + self.network.rng.randrange(60000)
@@ -399,9 +398,6 @@ class Node:
         self.router.stop()
         del self.network.nodes[self.number]
         del self.network.by_address[self.address]
-
-
-_Node = TypeVar("_Node", bound=Node)
 
 
 def raise_logged_error(record: logging.LogRecord) -> bool:
@@ -450,7 +446,7 @@ class Network:
     def add(self, number: int, **changes: object) -> Node:
         return self.add_as(Node, number, **changes)
 
-    def add_as(self, kind: type[_Node], number: int, **changes: object) -> _Node:
+    def add_as[Kind: Node](self, kind: type[Kind], number: int, **changes: object) -> Kind:
         node = kind(self, number, next(self._uids), **changes)
         self.nodes[number] = node
         self.by_address[node.address] = node

@@ -57,7 +57,7 @@ class Differ:
         for stack in self.all():
             stack.close()
 
-    def all(self) -> tuple["Stack", "Stack", "Stack"]:
+    def all(self) -> tuple[Stack, Stack, Stack]:
         return self.plain, self.core, self.python_gro
 
     # --- generated input ---
@@ -273,11 +273,11 @@ class Differ:
     def _assert_same(
         self,
         who: str,
-        stack: "Stack",
+        stack: Stack,
         bridge: list[bytes],
         plain: list[bytes],
-        sent: "list[Sent]",
-        expected: "list[Sent]",
+        sent: list[Sent],
+        expected: list[Sent],
     ) -> None:
         assert Counter(bridge) == Counter(plain), _describe_difference(f"{who}, bridge", bridge, plain)
         assert _group_by_flow(bridge) == _group_by_flow(plain), f"{who}: the order of a flow on the bridge"

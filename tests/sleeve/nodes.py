@@ -85,7 +85,7 @@ class Node:
     events: list[str] = field(default_factory=list)
     controls: list[tuple[int, bytes]] = field(default_factory=list)
     link: SleeveForwarder | None = None
-    peer: "Node | None" = None
+    peer: Node | None = None
 
     @property
     def forwarder(self) -> SleeveForwarder:

@@ -33,7 +33,7 @@ class Vnet:
     SIZE: ClassVar[int] = 10
 
     @classmethod
-    def read(cls, data: bytes) -> "Vnet":
+    def read(cls, data: bytes) -> Vnet:
         return cls(*struct.unpack_from("=BBHHHH", data))
 
     def to_bytes(self) -> bytes:

@@ -60,10 +60,10 @@ class Loop:
     def call_soon(self, callback: Callable[..., None], *arguments: Any) -> None:
         self.soon.append((callback, arguments))
 
-    def call_at(self, at: float, callback: Callable[[], None]) -> "Loop":
+    def call_at(self, at: float, callback: Callable[[], None]) -> Loop:
         return self
 
-    def call_later(self, wait: float, callback: Callable[[], None]) -> "Loop":
+    def call_later(self, wait: float, callback: Callable[[], None]) -> Loop:
         return self
 
     def cancel(self) -> None:

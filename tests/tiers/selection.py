@@ -136,7 +136,7 @@ class DaemonGuard:
             return (yield)
 
     @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_teardown(self) -> Generator[None, None, None]:
+    def pytest_runtest_teardown(self) -> Generator[None]:
         yield
         if commands := self._report.read_text().splitlines():
             self._report.write_text("")

@@ -44,7 +44,7 @@ def diagnose(
         raise SynopsisError(f"--port: expected a number, got {port!r}")
     try:
         mesh_port = parse_port(port) if port else DEFAULT_PORT
-    except (ExpectedError, ValueError):
+    except ExpectedError, ValueError:
         raise CliError(f"weave doctor: --port: expected a port from 1 to 65534, got {port!r}") from None
     is_root = os.geteuid() == 0
     if fix and not is_root:

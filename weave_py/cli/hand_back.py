@@ -116,7 +116,7 @@ def _disable_service() -> None:
         print(f"disabled {unit}", file=sys.stderr)
 
 
-def _begin_host_rollback() -> tuple[str, "OffloadResult"]:
+def _begin_host_rollback() -> tuple[str, OffloadResult]:
     """Do the slow part, which a running router tolerates. Return the bridge's name and the changes made.
 
     Containers on other hosts are unreachable from the router's stop until Weave Net runs, so the modules for that
@@ -130,7 +130,7 @@ def _begin_host_rollback() -> tuple[str, "OffloadResult"]:
     return bridge, run_as_root(lambda: disable_container_offloads(bridge))
 
 
-def _finish_host_rollback(bridge: str, completed: "OffloadResult", *, keeps_policy: bool = False) -> list[str]:
+def _finish_host_rollback(bridge: str, completed: OffloadResult, *, keeps_policy: bool = False) -> list[str]:
     """Remove the stopped router's data path and encryption. Return all changes, including the `completed` ones."""
     from weave_py.router.daemon.hand_back import hand_back
     from weave_py.router.links.datapaths.encryption import remove_encryption

@@ -92,7 +92,7 @@ def _explain_write_error(error: OSError) -> CliError:
     return CliError(f"unable to write {error.filename}: {error.strerror}{remedy}")
 
 
-def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *, replacing: bool) -> int:
+def _start_router(flags: Flags, environment: dict[str, str], log_path: Path, *, replacing: bool) -> int:
     from weave_py.shared.store.last_start import GENERATED, has_state, keep_record
     from weave_py.shared.store.store import default_prefix
 
@@ -142,7 +142,7 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
     return 0
 
 
-def _check_previous_start(flags: "Flags", environment: Mapping[str, str], db_prefix: str) -> "StartRecord | None":
+def _check_previous_start(flags: Flags, environment: Mapping[str, str], db_prefix: str) -> StartRecord | None:
     """Return the previous start. Raises CliError if its password was lost, or its release is too old."""
     from weave_py.router.daemon.earlier_start import check_upgrade, find_previous_start
     from weave_py.shared.config.settings import SettingsError
@@ -158,11 +158,11 @@ def _check_previous_start(flags: "Flags", environment: Mapping[str, str], db_pre
     return previous
 
 
-def _has_password(flags: "Flags", environment: Mapping[str, str]) -> bool:
+def _has_password(flags: Flags, environment: Mapping[str, str]) -> bool:
     return bool(flags.password or flags.password_file or environment.get("WEAVE_PASSWORD"))
 
 
-def _print_differences(previous: "StartRecord | None", db_prefix: str) -> None:
+def _print_differences(previous: StartRecord | None, db_prefix: str) -> None:
     from weave_py.shared.store.last_start import is_record_current, list_differences, read_record
 
     current = read_record(db_prefix) if is_record_current(db_prefix) else None
@@ -203,7 +203,7 @@ def _print_failed_join(address: str) -> None:
         print(f"WARNING: {line}.", file=sys.stderr)
 
 
-def _check_route_overlap(command: "RouterCommand") -> None:
+def _check_route_overlap(command: RouterCommand) -> None:
     """Raise CliError if a route of this host overlaps the IPv6 prefix or the default range; warn for a given range."""
     from linux.netlink.routes import find_route_overlap
     from linux.netlink.routes6 import describe_route_overlap6
@@ -224,7 +224,7 @@ def _check_route_overlap(command: "RouterCommand") -> None:
             print(f"WARNING: {conflict}\nUnless this is meant: {conflict.remedy}", file=sys.stderr)
 
 
-def _check_features(flags: "Flags") -> None:
+def _check_features(flags: Flags) -> None:
     """Raise CliError for flags that the router would refuse only after it has stopped the one that it replaces."""
     from linux.errors import HostError
     from weave_py.shared.runtime.hooks import CHECK_FLAGS
@@ -254,7 +254,7 @@ def _clear_restart_marker(db_prefix: str) -> None:
 
 def _spawn_router(
     arguments: Sequence[str], environment: Mapping[str, str], log_path: Path
-) -> "tuple[subprocess.Popen[bytes], int]":
+) -> tuple[subprocess.Popen[bytes], int]:
     """Start the router in a session of its own. Returns the process and the offset at which its log begins."""
     try:
         log_path.parent.mkdir(parents=True, exist_ok=True)
@@ -277,7 +277,7 @@ def _spawn_router(
 
 
 def _await_start(
-    process: "subprocess.Popen[bytes]", has_started: Callable[[], bool], log_path: Path, log_offset: int
+    process: subprocess.Popen[bytes], has_started: Callable[[], bool], log_path: Path, log_offset: int
 ) -> None:
     started_at = time.monotonic()
     try:

@@ -224,7 +224,7 @@ def read_router_pid() -> int | None:
     """The pid of the router that `launch` started, if it still runs."""
     try:
         pid = int(_get_pid_file().read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return pid if is_router_process(pid) and is_alive(pid) else None
 

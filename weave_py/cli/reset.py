@@ -97,7 +97,7 @@ def is_reset(db_prefix: str, bridge: str) -> bool:
     return os.geteuid() == 0 and not any(map(os.path.lexists, states)) and not link_exists(bridge)
 
 
-def _fetch_optional_report() -> "Report":
+def _fetch_optional_report() -> Report:
     """Return the report, or an empty one: a router that fails to report must still be removable."""
     try:
         return fetch_report()
@@ -107,7 +107,7 @@ def _fetch_optional_report() -> "Report":
         return {}
 
 
-def _check_state_path(report: "Report", path: str) -> None:
+def _check_state_path(report: Report, path: str) -> None:
     """Raise CliError if the reset would remove a state file that the running router does not use."""
     used = report["State"]["Path"] if "State" in report else ""
     # A relative path, or one that only the router sees, cannot be compared.
@@ -115,7 +115,7 @@ def _check_state_path(report: "Report", path: str) -> None:
         raise CliError(f"the running router uses {used}, not {path}: leave out --db-prefix")
 
 
-def _list_added_addresses(report: "Report") -> list[IPv4Interface | IPv6Interface]:
+def _list_added_addresses(report: Report) -> list[IPv4Interface | IPv6Interface]:
     """Return the addresses that the router added to the bridge. Weave Net reports none."""
     exposure = report.get("Exposure")
     if exposure is None:

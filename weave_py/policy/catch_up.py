@@ -56,7 +56,7 @@ class PolicyWatch(Informer):
         self.is_expected = False
         return super().on_resource_removed()
 
-    async def await_objects(self, client: "KubeClient", namespace: str) -> None:
+    async def await_objects(self, client: KubeClient, namespace: str) -> None:
         """Return once it has reported the present objects for a namespace's pods, or later ones. Raises KubeError."""
         before, target, since = self._resource_version, "", self._clock()
         for attempt in itertools.count(1):
@@ -77,7 +77,7 @@ class PolicyWatch(Informer):
         """Whether an optional resource seems not installed, or our ClusterRole does not cover it."""
         return self._optional and error.status in (HTTPStatus.NOT_FOUND, HTTPStatus.FORBIDDEN)
 
-    async def _list_objects(self, client: "KubeClient", namespace: str) -> Object:
+    async def _list_objects(self, client: KubeClient, namespace: str) -> Object:
         query = {"fieldSelector": f"metadata.name={namespace}"} if self._resource == NAMESPACES else {}
         scope = namespace if self._resource.namespaced else ""
         page = await client.list(self._resource, scope, query=query, limit=0)
@@ -121,7 +121,7 @@ class CatchUp:
     Each kind of policy adds its watch to `watches`. Without a client, no pod waits.
     """
 
-    def __init__(self, client: "KubeClient | None", on_confirmed: Callable[[], None]) -> None:
+    def __init__(self, client: KubeClient | None, on_confirmed: Callable[[], None]) -> None:
         self.watches: list[PolicyWatch] = []
         self._client = client
         self._on_confirmed = on_confirmed
@@ -172,7 +172,7 @@ class CatchUp:
     def _list_waiting(self) -> list[Confirmation]:
         return [one for one in self._pods.values() if not one.done.is_set()]
 
-    async def _confirm_pods(self, client: "KubeClient", namespace: str) -> None:
+    async def _confirm_pods(self, client: KubeClient, namespace: str) -> None:
         """Confirm the waiting pods with one round of lists. A pod that arrives meanwhile needs the next round."""
         failures, refusals = 0, Counter[PolicyWatch]()
         while waiting := [one for one in self._list_waiting() if one.pod.namespace == namespace]:
@@ -192,7 +192,7 @@ class CatchUp:
                 failures += 1
                 await asyncio.sleep(_ERROR_RETRY.delay(failures, Random()))
 
-    async def _await_watches(self, client: "KubeClient", namespace: str, refusals: Counter[PolicyWatch]) -> None:
+    async def _await_watches(self, client: KubeClient, namespace: str, refusals: Counter[PolicyWatch]) -> None:
         """Wait until the watches are up to date. Raises KubeError.
 
         `refusals` counts the consecutive rounds that have served all but optional resources.

@@ -90,7 +90,7 @@ class Controller:
         *,
         keep_established: bool = False,
         admitted: AdmittedPods | None = None,
-        client: "KubeClient | None" = None,
+        client: KubeClient | None = None,
         observe: Callable[[float, bool], None] = lambda seconds, full: None,
     ) -> None:
         self.model = model

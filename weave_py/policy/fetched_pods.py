@@ -24,7 +24,7 @@ _POLL_INTERVAL_S = 10.0
 
 class FetchedPods:
     def __init__(
-        self, client: "KubeClient | None", model: Model, node: str, on_change: Callable[[], None], log: logging.Logger
+        self, client: KubeClient | None, model: Model, node: str, on_change: Callable[[], None], log: logging.Logger
     ) -> None:
         self._client = client
         self._model = model
@@ -81,7 +81,7 @@ class FetchedPods:
             self._on_change()
 
 
-async def fetch_pod(client: "KubeClient", key: PodKey) -> Pod | None:
+async def fetch_pod(client: KubeClient, key: PodKey) -> Pod | None:
     """Read a pod from the API server; None if there is no such pod. Raises KubeError, TimeoutError."""
     try:
         async with asyncio.timeout(TIMING.pod_fetch_timeout):

@@ -7,7 +7,7 @@ is not in that list, since a cluster need not have it: see `weave_py.policy.clus
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from weave_py.policy.model import cluster_policy, policy
 from weave_py.policy.model.annotations import ANNOTATION_PREFIX
@@ -23,12 +23,9 @@ from weave_py.shared.kube_api.resource import (
     Resource,
 )
 
-Trimmed = TypeVar("Trimmed")
-Parsed = TypeVar("Parsed")
-
 
 @dataclass(frozen=True, slots=True)
-class Kind(Generic[Trimmed, Parsed]):
+class Kind[Trimmed, Parsed]:
     """A kind of object, and how it enters and leaves the model."""
 
     name: str

@@ -121,7 +121,7 @@ class NodeMonitor:
     def _update_drop_rate(self) -> None:
         try:
             total = sum(packets for packets, _ in self._controller.table.counters().values())
-        except (NftError, OSError):
+        except NftError, OSError:
             return
         now = time.monotonic()
         if self._last_reading is not None:

@@ -91,7 +91,7 @@ class AddressPublisher:
             return None
 
     @cached_property
-    def _key(self) -> "PrivateKey":
+    def _key(self) -> PrivateKey:
         from mesh.session.signatures import PrivateKey  # late, since a small cluster does not need PyNaCl
 
         return PrivateKey(os.urandom(32))

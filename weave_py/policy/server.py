@@ -69,7 +69,7 @@ class ControlServer:
 
     async def start(self) -> None:
         """Listen. Raises OSError."""
-        # From Python 3.13, `start_unix_server` would log an error for a file that it may not remove.
+        # `start_unix_server` would log an error for a file that it may not remove.
         self._server = await asyncio.start_server(self._serve_connection, sock=self._listener, limit=_MAX_LINE_BYTES)
 
     async def stop(self) -> None:
@@ -89,7 +89,7 @@ class ControlServer:
                 async for answer in self._handle_line(line):
                     writer.write(json.dumps(answer).encode() + b"\n")
                     await asyncio.wait_for(writer.drain(), TIMING.client_timeout)
-        except (ConnectionError, TimeoutError, ValueError):
+        except ConnectionError, TimeoutError, ValueError:
             # The client has closed the connection, stalls, or has sent a line above the size limit.
             writer.transport.abort()
         finally:

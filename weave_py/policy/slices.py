@@ -3,12 +3,9 @@
 import asyncio
 import time
 from collections.abc import AsyncIterator, Iterable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-async def iterate_in_slices(items: Iterable[T], seconds: float) -> AsyncIterator[T]:
+async def iterate_in_slices[T](items: Iterable[T], seconds: float) -> AsyncIterator[T]:
     """Yield items, and let other tasks run at intervals: a starting pod must not wait for this work."""
     slice_started = time.monotonic()
     for item in items:

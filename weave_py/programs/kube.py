@@ -150,7 +150,7 @@ def _run_subcommand(name: str, arguments: Sequence[str]) -> int:
         return 1
 
 
-def _locate_api_server(environment: KubeEnvironment) -> "ApiConfig | None":
+def _locate_api_server(environment: KubeEnvironment) -> ApiConfig | None:
     """Return the API server's address; None if peers are given instead of a cluster. Raises ConfigError."""
     from weave_py.kubernetes.node.subcommand import locate_api_server
 

@@ -18,12 +18,10 @@ Flags, the synopses of commands and the report's fields are in one file each, wh
 
 from collections.abc import Callable
 from importlib import import_module
-from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
     from weave_py.shared.config.settings import Settings
-
-_Function = TypeVar("_Function", bound=Callable[..., object])
 
 
 class Feature(NamedTuple):
@@ -31,7 +29,7 @@ class Feature(NamedTuple):
 
     package: str
     files: tuple[str, ...]
-    runs: "Callable[[Settings], bool]" = lambda settings: True
+    runs: Callable[[Settings], bool] = lambda settings: True
 
 
 # Components start in this order.
@@ -56,14 +54,14 @@ FEATURES = (
 )
 
 
-class Hook(Generic[_Function]):
+class Hook[Function: Callable[..., object]]:
     """A point at which features are called. Each may register one function, in its module named `file`."""
 
     def __init__(self, file: str) -> None:
         self._file = file
-        self._by_module: dict[str, _Function] = {}
+        self._by_module: dict[str, Function] = {}
 
-    def register(self, function: _Function) -> _Function:
+    def register(self, function: Function) -> Function:
         """Add a feature's function. Raises ValueError if `load` would skip it, or if it would replace another."""
         module = function.__module__
         if module not in self._list_modules():
@@ -73,14 +71,14 @@ class Hook(Generic[_Function]):
         self._by_module[module] = function
         return function
 
-    def load(self, settings: "Settings | None" = None) -> list[_Function]:
+    def load(self, settings: Settings | None = None) -> list[Function]:
         """Import and return the functions in the order of `FEATURES`; with `settings`, only for features that run."""
         modules = self._list_modules(settings)
         for module in modules:
             import_module(module)
         return [self._by_module[module] for module in modules if module in self._by_module]
 
-    def _list_modules(self, settings: "Settings | None" = None) -> list[str]:
+    def _list_modules(self, settings: Settings | None = None) -> list[str]:
         return [
             f"weave_py.{feature.package}.{self._file}"
             for feature in FEATURES

@@ -137,6 +137,6 @@ def _show_units(*names: str) -> list[list[str]]:
         output = subprocess.check_output(
             command, stderr=subprocess.DEVNULL, env=environment, text=True, errors="replace", timeout=_QUERY_TIMEOUT_S
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return []
     return [unit.splitlines() for unit in output.split("\n\n")]

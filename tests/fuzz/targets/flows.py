@@ -13,7 +13,7 @@ from weave_py.policy.flows.wire import FormatError
 def _parse_json(data: bytes) -> object:
     try:
         return json.loads(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

@@ -32,7 +32,7 @@ class SimPath(SleeveProber):
 
     heartbeat = _HEARTBEAT
 
-    def __init__(self, host: "ProbedHost", name: str, params: ConnectionParams) -> None:
+    def __init__(self, host: ProbedHost, name: str, params: ConnectionParams) -> None:
         self.host, self.peer, self.name = host, params.remote, name
         self.reason = "pending"
         self.bypassed = False
@@ -43,7 +43,7 @@ class SimPath(SleeveProber):
         super().__init__(stand_in, stand_in, self.send_special, ends, peer_detects=not params.is_weave_net)
 
     @property
-    def other_end(self) -> "SimPath | None":
+    def other_end(self) -> SimPath | None:
         return self.host.probed.find_path(self.peer, self.host.number, self.name)
 
     @property
@@ -102,7 +102,7 @@ class SimPath(SleeveProber):
 class ProbedConnection(SimOverlayConnection):
     """The data paths to one neighbour (`mesh.base.probing.Probed`)."""
 
-    def __init__(self, overlay: "ProbedOverlay", params: ConnectionParams, events: ConnectionEvents) -> None:
+    def __init__(self, overlay: ProbedOverlay, params: ConnectionParams, events: ConnectionEvents) -> None:
         super().__init__(overlay, params.remote, events)
         self._host = host = overlay.host
         self.paths = [SimPath(host, name, params) for name in host.probed.paths]
@@ -131,7 +131,7 @@ class ProbedConnection(SimOverlayConnection):
 
 
 class ProbedOverlay(_NodeOverlay):
-    def __init__(self, host: "ProbedHost") -> None:
+    def __init__(self, host: ProbedHost) -> None:
         super().__init__(host)
         self.host = host
 
@@ -176,7 +176,7 @@ class ProbedHost(Host):
 class Stream:
     """Frames from one host to another at an interval. Each is `answered` like a ping, or goes one way."""
 
-    def __init__(self, mesh: "ProbedMesh", source: int, destination: int, interval: float, answered: bool) -> None:
+    def __init__(self, mesh: ProbedMesh, source: int, destination: int, interval: float, answered: bool) -> None:
         self._mesh, self._interval = mesh, interval
         self._legs = [(source, destination), (destination, source)][: 1 + answered]
         self._arrivals = [mesh.clock.now()]

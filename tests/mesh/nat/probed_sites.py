@@ -20,7 +20,7 @@ UNICAST, FLOOD = b"unicast", b"flood"
 class SiteSleeve(SimOverlayConnection):
     """Sleeve on one link (`mesh.base.probing.Probed`, `Sleeper`), which is also its prober's channel."""
 
-    def __init__(self, overlay: "_SiteOverlay", params: ConnectionParams, events: ConnectionEvents) -> None:
+    def __init__(self, overlay: _SiteOverlay, params: ConnectionParams, events: ConnectionEvents) -> None:
         super().__init__(overlay, params.remote, events)
         self._node = overlay.node
         self.counts: Counter[str] = Counter()
@@ -72,7 +72,7 @@ class SiteSleeve(SimOverlayConnection):
 
 
 class _SiteOverlay(_NodeOverlay):
-    def __init__(self, node: "ProbedSiteNode") -> None:
+    def __init__(self, node: ProbedSiteNode) -> None:
         super().__init__(node)
         self.node = node
 

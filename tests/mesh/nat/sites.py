@@ -36,7 +36,7 @@ class Nat(Enum):
 class Gateway:
     """A NAT gateway. `outer` is the next one towards the core, if it is nested."""
 
-    def __init__(self, network: "Sites", nat: Nat, host: str, outer: "Gateway | None") -> None:
+    def __init__(self, network: Sites, nat: Nat, host: str, outer: Gateway | None) -> None:
         self.network, self.nat, self.host, self.outer = network, nat, host, outer
         self.udp_timeout = 30.0
         self.forwards_tcp = False
@@ -100,7 +100,7 @@ class Datagram(NamedTuple):
 class SiteNode(Node):
     """A router in a site. It is its own `mesh.nat.interfaces.DatagramPort`."""
 
-    network: "Sites"
+    network: Sites
 
     def place(self, host: str, gateway: Gateway | None) -> None:
         self.host, self.gateway = host, gateway
@@ -117,13 +117,13 @@ class SiteNode(Node):
             gateways.append(gateways[-1].outer)
         return gateways
 
-    def describe_link(self, other: "SiteNode") -> str:
+    def describe_link(self, other: SiteNode) -> str:
         connection = self.router.connections.get(PeerName(other.number))
         return (
             "none" if connection is None or not connection.established else "punched" if connection.punched else "tcp"
         )
 
-    def join(self, *hubs: "SiteNode") -> None:
+    def join(self, *hubs: SiteNode) -> None:
         addresses = [address_text((hub.host, PORT)) for hub in hubs]
         self.router.connection_maker.add_direct_peers([DirectPeer(text, (text,), True) for text in addresses])
 

@@ -41,7 +41,7 @@ class Daemon:
         self._flags += ["--log-level", "debug", *flags]
         self._process: subprocess.Popen[bytes] | None = None
 
-    def start(self, *, wait: bool = True) -> "Daemon":
+    def start(self, *, wait: bool = True) -> Daemon:
         with self._log.open("ab") as log:
             command = ["ip", "netns", "exec", self._host, *_AS_IN_THE_POD, sys.executable, *self.program, *self._flags]
             self._process = subprocess.Popen(command, stdout=log, stderr=log)

@@ -49,7 +49,7 @@ class RouteExport(Component):
         table: int,
         host: HostModel,
         ourself: PeerName,
-        get_ring: "Callable[[], Ring]",
+        get_ring: Callable[[], Ring],
         get_families: Callable[[], Families],
         log: logging.Logger,
     ) -> None:
@@ -93,7 +93,7 @@ class RouteExport(Component):
 
         await Reconciler(self.name, update_routes, self._log, interval=TIMING.ring_poll_waiting).run()
 
-    async def _update_wanted(self, ring: "Ring") -> None:
+    async def _update_wanted(self, ring: Ring) -> None:
         """Recompute the prefixes if more than the counts of free addresses has changed."""
         ownership = [(entry.token, entry.peer) for entry in ring.entries]
         if ownership != self._ownership:

@@ -26,7 +26,7 @@ _MAJORITY = 2 / 3
 _OwnedRange = tuple[PeerName, Range]
 
 
-def compute_prefixes(ring: "Ring", peer: PeerName, families: Families) -> list[IPv4Network | IPv6Network]:
+def compute_prefixes(ring: Ring, peer: PeerName, families: Families) -> list[IPv4Network | IPv6Network]:
     """Return a peer's prefixes in the address families of containers."""
     owned = [(entry.peer, span) for entry, span in ring.iter_ranges()]
     blocks = _select_blocks(peer, ring.universe.range, owned, is_covered=False)

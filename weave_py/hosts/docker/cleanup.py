@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 @PREPARE_RESET.register
-def prepare_reset(report: "Report") -> None:
+def prepare_reset(report: Report) -> None:
     """Remove Docker's network `weave`, and name the networks that remain. A failure does not stop the reset."""
     plugin = report.get("Plugin")
     if not plugin or not plugin.get("EngineAnswers"):

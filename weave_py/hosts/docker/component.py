@@ -109,7 +109,7 @@ class StoredNetworks:
     The state file has all options as JSON.
     """
 
-    def __init__(self, store: Store, host: "DockerPlugin") -> None:
+    def __init__(self, store: Store, host: DockerPlugin) -> None:
         self._store = store
         self._host = host
 
@@ -201,7 +201,7 @@ class DockerPlugin(Component):
         """Answer waiting and new calls on the plugin's sockets."""
         for path, listener in self._listeners.sockets.items():
             server = self._servers[path == SWARM_SOCKET]
-            # From Python 3.13 on, a server of `create_unix_server` removes its socket at the end, even systemd's.
+            # A server of `create_unix_server` removes its socket at the end, even systemd's.
             server.add_listener(await asyncio.get_running_loop().create_server(server, sock=listener))
         self._log.info("Listening for Docker's engine on %s", ", ".join(self._listeners.sockets))
 
@@ -274,7 +274,7 @@ class DockerPlugin(Component):
         for ident in await engine.list_stopped_containers():
             try:
                 container = await engine.inspect_container(ident)
-            except (ObjectNotFoundError, ResponseTooLargeError):
+            except ObjectNotFoundError, ResponseTooLargeError:
                 continue
             if self._plugin.ipam is not None:
                 await self._plugin.ipam.allocator.record_static_addresses(container)
@@ -287,7 +287,7 @@ class DockerPlugin(Component):
             except EngineError as problem:
                 self._log.warning("unable to start Docker's container %s: %s", name, problem)
 
-    def report(self, detail: Detail) -> "Report":
+    def report(self, detail: Detail) -> Report:
         calls: dict[str, dict[str, int]] = {}
         for (call, outcome), count in sorted(self._plugin.calls.items()):
             calls.setdefault(call, {})[outcome] = count

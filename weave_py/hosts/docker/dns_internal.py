@@ -15,7 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from ipaddress import IPv4Address, ip_address
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from dns.udp import open_server_sockets
 from linux import netns
@@ -42,7 +42,6 @@ _DNS_ENGINE_TIMEOUT_S = 0.5  # Docker's API does not answer while the engine res
 _DNS_PORT = 53
 _PORT_PREFIX = DOCKER_PORT_PREFIX.encode()
 _ERRORS = (HostError, NftError, OSError)
-_Result = TypeVar("_Result")
 
 
 @dataclass(slots=True)
@@ -73,7 +72,7 @@ class InternalNetworks(Component):
     name = "dns-internal"
 
     def __init__(
-        self, dns: "NameService", host: HostModel, bridge: str, proc: str, engine: str, log: logging.Logger
+        self, dns: NameService, host: HostModel, bridge: str, proc: str, engine: str, log: logging.Logger
     ) -> None:
         self._dns = dns
         self._host = host
@@ -193,10 +192,10 @@ def _list_ports() -> dict[int, list[DockerPort]]:
     return ports
 
 
-async def _run_inside(container: _Container, work: Callable[[], _Result]) -> _Result:
+async def _run_inside[Result](container: _Container, work: Callable[[], Result]) -> Result:
     """Run `work` in the container's namespace. Raises HostError if its path now leads to another one."""
 
-    def enter() -> _Result:
+    def enter() -> Result:
         with open(container.path, "rb") as namespace:
             if os.fstat(namespace.fileno()).st_ino != container.inode:
                 raise HostError("the container has ended")

@@ -261,7 +261,7 @@ def _raise_for_status(response: ResponseParser, path: str) -> None:
         return
     try:
         reason = " ".join(str(json.loads(response.take_body())["message"])[:_MAX_REASON_CHARACTERS].split())
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         reason = f"status {response.status}"
     raise (ObjectNotFoundError if response.status == 404 else EngineError)(
         f"Docker: {path.partition('?')[0]}: {reason}"

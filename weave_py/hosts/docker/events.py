@@ -56,7 +56,7 @@ def _decode_event(line: bytes) -> EngineEvent:
         container = actor["Attributes"].get("container", "") if kind == "network" else actor["ID"]
         signal = actor.get("Attributes", {}).get("signal", "") if document["Action"] == "kill" else ""
         event = EngineEvent(kind, document["Action"], container, signal)
-    except (ValueError, RecursionError, LookupError, TypeError, AttributeError):
+    except ValueError, RecursionError, LookupError, TypeError, AttributeError:
         return EngineEvent()
     return event if all(isinstance(text, str) and text.isascii() for text in event) else EngineEvent()
 

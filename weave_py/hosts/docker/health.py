@@ -58,5 +58,5 @@ def _parse_signal(text: str) -> int:
             # The engine counts as glibc does, whatever this program's C library.
             return (34 if name.startswith("RTMIN") else 64) + int(name[5:] or 0)
         return int(name) if name.isdecimal() else signal.Signals[f"SIG{name}"]
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return 0

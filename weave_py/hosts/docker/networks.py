@@ -89,7 +89,7 @@ class NetworkReconciler:
         """Trigger a reconciliation, because a network may have been created or removed."""
         self._reconciler.wake()
 
-    def report(self) -> "DockerNetworksReport":
+    def report(self) -> DockerNetworksReport:
         """Report for `weave doctor`: why the network is missing or unusable, and misconfigured networks."""
         default = self._find_default()
         lacks_ipv6 = default is not None and default.get("Driver") in DRIVERS and not default.get("EnableIPv6")

@@ -92,7 +92,7 @@ def find_plugin_problems(host: CheckedHost) -> Iterator[Finding]:
         yield from _check_plugin_networks(host.sections["Plugin"])
 
 
-def _check_plugin_networks(section: "PluginReport") -> Iterator[Finding]:
+def _check_plugin_networks(section: PluginReport) -> Iterator[Finding]:
     if refusal := section.get("NetworkRefusal"):
         yield DOCKER_NETWORK_REFUSED.describe(error=refusal)
     if section.get("NetworkLacksIPv6"):
@@ -170,7 +170,7 @@ def _read_pools(path: Path) -> Iterator[tuple[str, IPv4Network]]:
     """The IPv4 networks in the engine's settings. Invalid ones are skipped, since the engine refuses them itself."""
     try:
         settings: Any = json.loads(path.read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return
     if not isinstance(settings, Mapping):
         return

@@ -108,7 +108,7 @@ class Invitations(Component):
             key, lifetime = bytes.fromhex(form["key"][0]), int(form["seconds"][0])
             invitation = Invitation(request.path_variables["name"], key.hex(), now, now + lifetime)
             is_first, seats = invitation.id not in self.book.invitations, list(map(_parse_seat, form["seat"]))
-        except (KeyError, ValueError, OverflowError):
+        except KeyError, ValueError, OverflowError:
             raise HttpError(400, "the form describes no invitation: use 'weave invite'") from None
         for seat, is_new_key in seats:
             self.book.add_seat(invitation, seat, is_new_key=is_new_key)

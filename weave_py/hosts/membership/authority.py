@@ -179,7 +179,7 @@ def read_authority(path: Path) -> Authority:
         authority = Authority(path, b64decode(document["key"]))
         certificates = [verify_certificate(authority.public, b64decode(text)) for text in document["certificates"]]
         revocations = [verify_revocation(authority.public, b64decode(text)) for text in document["revocations"]]
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise damaged from None
     if None in certificates or None in revocations:
         raise damaged

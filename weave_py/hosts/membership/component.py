@@ -127,7 +127,7 @@ class HostKeys(Component):
         """Apply and store the entries, and ask the peers that have not confirmed them for their digests."""
         try:
             is_valid = self._authenticator.merge_revocations(b64decode(request.form()["entries"][0], validate=True))
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             is_valid = False
         if not is_valid:
             raise HttpError(400, "the form field 'entries' has no revocations of this authority: use 'weave revoke'")

@@ -10,7 +10,7 @@ import hashlib
 import json
 from base64 import b64decode, b64encode
 from collections.abc import Iterable, Mapping
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
 from mesh.session.signatures import KEY_BYTES, SIGNATURE_BYTES, PrivateKey, verify_signature
@@ -21,7 +21,6 @@ _CONTEXT = b"weave mesh document 1\0"
 MAX_DOCUMENT_BYTES = 1 << 20
 # The reserved group whose hosts are confined.
 GUESTS = "guests"
-_T = TypeVar("_T")
 
 
 class Member(NamedTuple):
@@ -90,7 +89,7 @@ def verify_document(authority: bytes, encoded: bytes) -> Document | None:
         content = _require(json.loads(text), dict)
         serial = _require(content.pop("serial"), int)
         members = {each.id: each for each in map(_decode_member, _require(content.pop("members"), list))}
-    except (ValueError, KeyError, RecursionError, InvalidPeerNameError, MembershipError):
+    except ValueError, KeyError, RecursionError, InvalidPeerNameError, MembershipError:
         return None
     return Document(serial, members, content, encoded) if 0 < serial < 1 << 64 else None
 
@@ -134,7 +133,7 @@ def _decode_member(value: object) -> Member:
     )
 
 
-def _require(value: object, kind: type[_T]) -> _T:
+def _require[T](value: object, kind: type[T]) -> T:
     if not isinstance(value, kind):
         raise ValueError(f"expected {kind.__name__}")
     return value

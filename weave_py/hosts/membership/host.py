@@ -94,7 +94,7 @@ class Host:
         query = "SELECT ident FROM owned WHERE ident NOT LIKE 'weave:%'"
         return len(query_read_only(f"{self.db_prefix}data.sqlite", query))
 
-    def without_state(self) -> "Host":
+    def without_state(self) -> Host:
         """Return this host as it is after the removal of its router and state. It keeps its flags."""
         fresh = copy.copy(self)
         fresh.has_state, fresh.report, fresh.name, fresh.record, fresh.last_flags = False, None, None, None, {}

@@ -42,7 +42,7 @@ def read_key_file(path: Path) -> Credentials:
         content = path.read_bytes()
     try:
         return decode_credentials(b64decode(content.removeprefix(_FORMAT).strip(), validate=True))
-    except (ValueError, MembershipError):
+    except ValueError, MembershipError:
         raise MembershipError(f"{path} is damaged, or is no host's key: run 'weave join' with a new token") from None
 
 

@@ -20,7 +20,7 @@ _PAUSES_S = (0.2, 0.3, 0.5, 1.0, 2.0, 2.0, 4.0)
 
 
 @contextlib.contextmanager
-def open_mesh_authority(keys: "HostKeysReport") -> Iterator[Authority]:
+def open_mesh_authority(keys: HostKeysReport) -> Iterator[Authority]:
     """Open the authority of the router's mesh, with all that the router knows. Raises HostError, CliError."""
     with open_authority(path := find_authority_file()) as authority:
         if format_fingerprint(authority.public) != keys["Authority"]:
@@ -51,10 +51,10 @@ def set_groups(names: Iterable[str], groups: Iterable[str]) -> None:
     call_router("POST", "/groups", [("hosts", ",".join(names)), ("groups", ",".join(groups))], checks_listener=True)
 
 
-def await_document() -> tuple["Report", list[str]]:
+def await_document() -> tuple[Report, list[str]]:
     """Wait until the peers have stored the newest document. Returns the last report, and the hosts that lag."""
 
-    def list_lagging(report: "Report") -> list[str]:
+    def list_lagging(report: Report) -> list[str]:
         peers = report["Agreement"]["Peers"]
         return sorted(peer["NickName"] for peer in peers if not has_confirmed(peer, DOCUMENT_CHANNEL))
 
@@ -67,7 +67,7 @@ def print_lagging(lagging: list[str]) -> None:
         print(f"These hosts have not confirmed it; upgrade those that run 0.4.0: {abbreviate_names(lagging, 20)}")
 
 
-def await_confirmations(query_peers: Callable[[], object], is_final: Callable[["Report"], bool]) -> "Report":
+def await_confirmations(query_peers: Callable[[], object], is_final: Callable[[Report], bool]) -> Report:
     """Have the router ask its peers for their digests, for up to ten seconds. Returns its last report."""
     for pause in _PAUSES_S:
         query_peers()
@@ -77,6 +77,6 @@ def await_confirmations(query_peers: Callable[[], object], is_final: Callable[["
     return report
 
 
-def has_confirmed(peer: "PeerAgreement", subject: str) -> bool:
+def has_confirmed(peer: PeerAgreement, subject: str) -> bool:
     """Whether a peer has stored the same statements as this host's router."""
     return subject in peer["Says"] and all(difference["Subject"] != subject for difference in peer["Differs"])

@@ -120,7 +120,7 @@ class _Exchange:
                     raise EOFError
                 status, size = RESPONSE_HEAD.unpack(head[HEADER_SIZE:])
                 box = stream.read(size)
-            except (OSError, EOFError):
+            except OSError, EOFError:
                 return f"{address} does not answer the invitation: upgrade its router if that is 0.4.0 or Weave Net"
         if status in _REFUSALS:
             self._open_requests -= 1

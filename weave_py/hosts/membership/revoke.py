@@ -149,7 +149,7 @@ def _report_withdrawal(name: str, members: Sequence[str]) -> int:
     return 0
 
 
-def _fetch_key_report() -> "HostKeysReport | None":
+def _fetch_key_report() -> HostKeysReport | None:
     """Raises HostError, CliError."""
     try:
         return fetch_report().get("HostKeys")
@@ -169,7 +169,7 @@ def _send_revocations(revocations: Sequence[Revocation]) -> str:
     return store_error
 
 
-def _list_gaps(report: "Report", members: dict[str, str], revoked: Collection[str]) -> list[str]:
+def _list_gaps(report: Report, members: dict[str, str], revoked: Collection[str]) -> list[str]:
     """Return a line for each host that may admit a revoked one. `members` has the certified labels by peer name."""
     own_label = report["HostKeys"]["Label"]
     if not report["HostKeys"]["Required"]:

@@ -37,7 +37,7 @@ def read_exits() -> ChosenExits | None:
             return ChosenExits(tuple(map(parse_peer_name, content["peers"])), content["bridge"], int(content["mark"]))
         except FileNotFoundError:
             return None
-        except (ValueError, KeyError, TypeError, InvalidPeerNameError):
+        except ValueError, KeyError, TypeError, InvalidPeerNameError:
             raise RouteError(f"{path} is damaged: run 'weave route exit off', and choose the exit again") from None
 
 

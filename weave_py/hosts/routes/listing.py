@@ -12,9 +12,7 @@ if TYPE_CHECKING:
     from weave_py.shared.runtime.report_types import RouteRow, RoutesReport
 
 
-def describe_routes(
-    routes: Iterable[Route], exits: Sequence[PeerName], names: Mapping[str, PeerName]
-) -> "RoutesReport":
+def describe_routes(routes: Iterable[Route], exits: Sequence[PeerName], names: Mapping[str, PeerName]) -> RoutesReport:
     """Return networks first, then domains and exits. The gateways of each are in order of preference."""
     by_peer = {peer: sanitise_text(name) for name, peer in names.items() if name}
 
@@ -33,11 +31,11 @@ def _order_target(target: str) -> tuple[int, int, str]:
     return (prefix.version, int(prefix.network_address), target) if prefix else (7 + (target == EXIT), 0, target)
 
 
-def format_state(row: "RouteRow") -> str:
+def format_state(row: RouteRow) -> str:
     return f"{row['State']}: {row['Reason']}" if row["Reason"] else row["State"]
 
 
-def explain_block(report: "RoutesReport") -> str:
+def explain_block(report: RoutesReport) -> str:
     """Return why none of the chosen exits works, or ""."""
     rows = {row["Via"]: row for row in report["Routes"] if row["Target"] == EXIT}
     if any(row["State"] == RouteState.IN_USE for row in rows.values()):

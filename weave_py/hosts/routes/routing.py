@@ -179,7 +179,7 @@ class MeshRouting(Component):
             await self._apply_routes(kernel)
         self._reconciler.wake(_POLL_S)
 
-    async def _take_over(self) -> "tuple[KernelRoutes, GatewayWatch]":
+    async def _take_over(self) -> tuple[KernelRoutes, GatewayWatch]:
         """Begin with the gateways that the previous router has chosen."""
         if self._kernel is None or self._watch is None:
             from weave_py.hosts.routes import client, silence, table
@@ -202,7 +202,7 @@ class MeshRouting(Component):
         derived = (each for cidr in masqueraded[:1] for each in (cidr, exposure.families().derive_ipv6(cidr)))
         return [str(each.ip) for each in derived if each in exposure.list_addresses() and each is not None]
 
-    async def _update_offer(self, kernel: "KernelRoutes") -> None:
+    async def _update_offer(self, kernel: KernelRoutes) -> None:
         if not (self.requests or self._has_forwarded or self._ourself in self.table.offers):
             return
         names, addresses, bridge = self.core.names, self.list_addresses(), self.core.settings.bridge
@@ -271,7 +271,7 @@ class MeshRouting(Component):
         lans, mtu = self.view.lans if is_exit else (), self.view.bridge_mtu if forwarded else 0
         return MeshRoutes(offered, is_exit, tuple(used), lans, mtu)
 
-    async def _apply_routes(self, kernel: "KernelRoutes") -> None:
+    async def _apply_routes(self, kernel: KernelRoutes) -> None:
         from weave_py.hosts.routes.table import Steering
 
         core, choice, forwarded, steering = self.core, self.choice, self._plan_forwarding(), None
@@ -305,7 +305,7 @@ class MeshRouting(Component):
     def report(self, detail: Detail) -> Report:
         return {"Routes": self.describe()} if self.choice.routes or self.exits else {}
 
-    def describe(self) -> "RoutesReport":
+    def describe(self) -> RoutesReport:
         from weave_py.hosts.routes.listing import describe_routes
 
         exits = self.exits.peers if self.exits else ()

@@ -15,12 +15,11 @@ from dataclasses import is_dataclass
 from functools import cache, partial
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from types import NoneType
-from typing import Annotated, Any, TypeVar, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, get_args, get_origin, get_type_hints
 
 from weave_py.kubernetes.clusters.names import ClusterError
 
 Network = IPv4Network | IPv6Network
-Value = TypeVar("Value")
 
 _FORMAT = 1
 MAX_NUMBER = (1 << 63) - 1
@@ -51,7 +50,7 @@ def parse_document(source: str, text: str | bytes) -> dict[str, Any]:
     """Parse a document, which `source` names in errors. Raises ClusterError."""
     try:
         document = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         document = None
     if not isinstance(document, dict):
         raise ClusterError(f"{source} is not a JSON object")
@@ -60,7 +59,7 @@ def parse_document(source: str, text: str | bytes) -> dict[str, Any]:
     return document
 
 
-def decode_object(kind: type[Value], source: str, fields: Mapping[str, Any]) -> Value:
+def decode_object[Value](kind: type[Value], source: str, fields: Mapping[str, Any]) -> Value:
     """Raises ClusterError."""
     schema: type = kind
     return kind(*(_decode_field(hint, source, key, fields.get(key)) for _, key, hint in _list_fields(schema)))

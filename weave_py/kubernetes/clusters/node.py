@@ -155,7 +155,7 @@ class ClusterSetRoutes(Component):
         exposure = self._exposure
         await asyncio.to_thread(alias_routes.write_routes, exposure.bridge, exposure.aliases, self._next_hops)
 
-    async def _plan_routes(self, status: "ClusterSetStatus | None") -> tuple[tuple[Prefix, ...], frozenset[NextHop]]:
+    async def _plan_routes(self, status: ClusterSetStatus | None) -> tuple[tuple[Prefix, ...], frozenset[NextHop]]:
         # Imported late, since most clusters have no gateway.
         from weave_py.kubernetes.clusters.routing import select_aliases, select_next_hops
 
@@ -190,7 +190,7 @@ class ClusterSetRoutes(Component):
     def report(self, detail: Detail) -> Report:
         return {"ClusterSet": section} if self._member.client and (section := self.build_section()) else {}
 
-    def build_section(self) -> "ClusterSetReport | None":
+    def build_section(self) -> ClusterSetReport | None:
         """Return the report's section; None in a cluster without a gateway."""
         if not self._is_in_use():
             return None
@@ -214,7 +214,7 @@ class ClusterSetRoutes(Component):
         }
 
 
-def _describe_cluster(cluster: "ClusterStatus") -> "JoinedCluster":
+def _describe_cluster(cluster: ClusterStatus) -> JoinedCluster:
     row: JoinedCluster = {
         "Name": cluster.name,
         "State": cluster.state.value,
@@ -227,5 +227,5 @@ def _describe_cluster(cluster: "ClusterStatus") -> "JoinedCluster":
     return row
 
 
-def _describe_problem(problem: "GatewayProblem") -> "ClusterProblem":
+def _describe_problem(problem: GatewayProblem) -> ClusterProblem:
     return {"Code": problem.code, "Reason": problem.reason, "Remedy": problem.remedy}

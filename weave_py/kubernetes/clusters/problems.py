@@ -147,7 +147,7 @@ def describe_clusters(host: CheckedHost) -> list[str]:
     ]
 
 
-def _list_clusters(report: "ClusterSetReport") -> "list[JoinedCluster]":
+def _list_clusters(report: ClusterSetReport) -> list[JoinedCluster]:
     return [*filter(None, [report["Local"]]), *report["Others"]]
 
 

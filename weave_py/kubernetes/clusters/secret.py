@@ -12,7 +12,6 @@ from typing import Annotated, Any
 
 from weave_py.kubernetes.clusters.fields import (
     Network,
-    Value,
     decode_object,
     encode_document,
     encode_value,
@@ -125,7 +124,7 @@ def _encode_key(value: ClusterSettings | StoredMembers) -> str:
     return base64.b64encode(encode_document(encode_value(value)).encode()).decode()
 
 
-def _decode_key(kind: type[Value], secret: Mapping[str, Any], key: str) -> Value | None:
+def _decode_key[Value](kind: type[Value], secret: Mapping[str, Any], key: str) -> Value | None:
     # The API server has checked that the value is base64.
     source, value = f"the key {key!r} of {_SOURCE}", (secret.get("data") or {}).get(key)
     return decode_object(kind, source, parse_document(source, base64.b64decode(value))) if value else None

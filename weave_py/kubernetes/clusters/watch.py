@@ -166,7 +166,7 @@ class GatewayWatch:
             self._on_change()
 
 
-def _read_status(config_map: Object) -> "ClusterSetStatus | None":
+def _read_status(config_map: Object) -> ClusterSetStatus | None:
     # Imported late, since most clusters have no gateway.
     from weave_py.kubernetes.clusters.state import read_status
 

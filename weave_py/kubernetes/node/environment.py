@@ -97,7 +97,7 @@ class KubeEnvironment:
         has_addresses = self.reserves_addresses or any(one.address or one.subnet for one in self.expose)
         return bool(self.default_subnet) or has_addresses or self.peers is not None
 
-    def with_pod_subnets(self, subnets: Sequence[IPv4Network | IPv6Network]) -> "KubeEnvironment":
+    def with_pod_subnets(self, subnets: Sequence[IPv4Network | IPv6Network]) -> KubeEnvironment:
         """Replace `cluster` by the cluster's networks, whose order is the default order of the families.
 
         IPv6 addresses are derived from IPv4 addresses, so a cluster without IPv4 gets the default range.

@@ -86,7 +86,7 @@ def may_have_proxy_rules() -> bool:
             Table("kube-proxy", family).exists() or Table("nat", family).has_chain("KUBE-SERVICES")
             for family in (Family.IP, Family.IP6)
         ) or not legacy.list_chains().isdisjoint(FILTER_CHAINS)
-    except (NftError, OSError):
+    except NftError, OSError:
         return True
 
 

@@ -12,7 +12,7 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 from random import Random
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from weave_py.kubernetes.node import node_status
 from weave_py.kubernetes.node.founding import FoundingPlan, plan_founding
@@ -33,7 +33,6 @@ from weave_py.shared.kube_api.timing import TIMING, retry_delay
 # After a node's deletion, each router waits a random time up to this, so that they do not all race for the lock. In a
 # large cluster they wait longer, so that only so many read the list of peers in a second.
 _MAX_RECLAIM_DELAY_S, _RECLAIMS_PER_S = 5.0, 50
-_T = TypeVar("_T")
 _LOG = logging.getLogger("weave.kube")
 _REGISTERING = "registering this node's peer"
 _FOUNDING_INTERVAL_S = 2.0  # between reads of the ConfigMap while there is no ring
@@ -279,7 +278,7 @@ class NodeSync:
             await self._sleep(_REGISTRY_INTERVAL_S * (1 + self._rng.random()))
             await self._retry_operation("checking the list of peers", restore)
 
-    async def _retry_operation(self, description: str, operation: Callable[[], Awaitable[_T]]) -> _T:
+    async def _retry_operation[T](self, description: str, operation: Callable[[], Awaitable[T]]) -> T:
         """Repeat an operation with backoff until it raises no KubeError."""
         failures = 0
         while True:

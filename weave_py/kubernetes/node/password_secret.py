@@ -18,7 +18,7 @@ class SecretKey(NamedTuple):
         return self.name if self.key == _DEFAULT_KEY else f"{self.name}/{self.key}"
 
     @classmethod
-    def parse(cls, text: str) -> "SecretKey":
+    def parse(cls, text: str) -> SecretKey:
         """Parse NAME or NAME/KEY. Raises ValueError."""
         match = _REFERENCE.fullmatch(text.strip())
         if match is None:

@@ -187,7 +187,7 @@ def _read_ring_range(store: Store) -> IPv4Network | None:
     ring = store.ring()
     try:
         return None if ring is None else IPv4Network(wire.format_bounds(wire.decode_ring(ring).bounds))
-    except (GobError, ValueError):
+    except GobError, ValueError:
         return None
 
 
@@ -196,7 +196,7 @@ def check_ranges(environment: KubeEnvironment) -> None:
     try:
         is_known = environment.range != FROM_MESH
         problem = find_route_overlap(IPv4Interface(environment.range), environment.bridge) if is_known else None
-    except (AddressValueError, NetmaskValueError):
+    except AddressValueError, NetmaskValueError:
         raise SettingsError(
             f"IPALLOC_RANGE {environment.range!r} is not a network: expected a CIDR such as 10.32.0.0/12"
         ) from None

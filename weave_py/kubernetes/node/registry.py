@@ -144,7 +144,7 @@ def ring(document: Object) -> RingRecord | None:
     try:
         recorded = json.loads(_get_annotations(document).get(_RING_ANNOTATION, "null"))
         return RingRecord(int(recorded["Nodes"]), bool(recorded["Founded"]))
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return None
 
 

@@ -239,7 +239,7 @@ class SecretFollower:
             return SecretState.ENCRYPTING if NO_PASSWORD in passwords else SecretState.ROTATING
         return SecretState.IN_USE if self._password else SecretState.UNUSED
 
-    def report(self) -> "SecretReport":
+    def report(self) -> SecretReport:
         """The report's `Cluster.Secret`."""
         return {
             "Name": str(self._secret),

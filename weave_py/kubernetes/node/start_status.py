@@ -47,7 +47,7 @@ def report_failure(environment: Mapping[str, str], cause: str, log: logging.Logg
     from weave_py.kubernetes.node.node_status import FAILED, Condition, patch_condition
     from weave_py.shared.kube_api.events import EventRecorder
 
-    async def write_failure(client: "KubeClient") -> None:
+    async def write_failure(client: KubeClient) -> None:
         if not _is_router_listening():
             await patch_condition(client, node, Condition(FAILED, cause), time.time)
         events = EventRecorder(node, log)
@@ -72,7 +72,7 @@ def _is_router_listening() -> bool:
     return True
 
 
-def _attempt_requests(task: Callable[["KubeClient"], Awaitable[None]]) -> str:
+def _attempt_requests(task: Callable[[KubeClient], Awaitable[None]]) -> str:
     """Run a task once, with a time limit. Returns its error; empty if it succeeds."""
     import asyncio
 

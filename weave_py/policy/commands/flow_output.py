@@ -40,7 +40,7 @@ def print_new_flows(records: Sequence[FlowRecord], as_json: bool, *, with_headin
 
 def _print_rows(rows: Sequence[Sequence[str]]) -> None:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    print("\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows), flush=True)
+    print("\n".join("  ".join(map(str.ljust, row, widths, strict=True)).rstrip() for row in rows), flush=True)
 
 
 def _format_row(record: FlowRecord, is_trial: bool = False) -> tuple[str, ...]:

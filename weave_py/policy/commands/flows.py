@@ -103,7 +103,7 @@ def _mark_proxied_ports(records: list[FlowRecord]) -> list[str]:
         for page in wire.split_pages(records):
             for index in send_request({"ask": "guarded-flows", "table": wire.encode_table(page)}):
                 page[index].has_http_policy = True
-    except (NotRunningError, RefusedError):
+    except NotRunningError, RefusedError:
         # A host that only shows the flows of others has no weave-npc, and the request is unknown without HTTPPolicy.
         pass
     except CliError as error:
@@ -362,7 +362,7 @@ def ask_router(query: FlowQuery) -> Any:
     path = build_path("flows", seconds=f"{query.seconds:.1f}", namespace=query.namespace)
     try:
         return json.loads(call_router("GET", path, accept=JSON_TYPE, timeout=CLI_TIMING.operation_timeout))
-    except (NoRouterError, NotServedError):
+    except NoRouterError, NotServedError:
         return _fetch_own_flows(query)
 
 

@@ -1,11 +1,8 @@
 """Edits a plan and records the difference. Edits that cancel each other out leave nothing in the record."""
 
 from collections.abc import Iterable
-from typing import TypeVar
 
 from weave_py.policy.compiler.plan import Chain, Change, ElementSet, Plan, RangeSet, VerdictMap
-
-T = TypeVar("T", str, bytes)
 
 
 class PlanEditor:
@@ -136,7 +133,7 @@ class PlanEditor:
                 change.mapped.setdefault(name, {})[key] = after
 
 
-def _record_edit(edits: set[T], opposite: set[T], item: T) -> None:
+def _record_edit[T: (str, bytes)](edits: set[T], opposite: set[T], item: T) -> None:
     """Record an edit, or cancel the opposite edit if that was recorded."""
     if item in opposite:
         opposite.discard(item)

@@ -58,12 +58,12 @@ class _SharedSet:
     sets: dict[int, ElementSet] = field(default_factory=dict)
     users: set[SetUser] = field(default_factory=set)
     # The member without a port. All pods of the set share this one tuple, to save memory.
-    address_only: "_Member" = field(init=False)
+    address_only: _Member = field(init=False)
 
     def __post_init__(self) -> None:
         self.address_only = (self, ())
 
-    def members(self, pod: Pod) -> Iterator["_Member"]:
+    def members(self, pod: Pod) -> Iterator[_Member]:
         """What a pod contributes to the set: its address, or each of its named ports that the set resolves."""
         if not isinstance(self.identity, NamedPorts):
             yield self.address_only

@@ -52,7 +52,7 @@ class PolicySet(NamedTuple):
     options: Options
     audit: bool = False  # audited policies count as enforced
 
-    def adapt_to(self, records: Iterable[FlowRecord], added: Iterable[Policy | ClusterPolicy] = ()) -> "PolicySet":
+    def adapt_to(self, records: Iterable[FlowRecord], added: Iterable[Policy | ClusterPolicy] = ()) -> PolicySet:
         """A copy with further policies. A namespace that is gone gets the label that it would have if it returned."""
         model = self.model.with_policies(added)
         names = {end.namespace for record in records for end in (record.key.source, record.key.destination)}

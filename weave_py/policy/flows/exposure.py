@@ -33,7 +33,7 @@ async def fetch_exposure(client: KubeClient, model: Model) -> Exposure | None:
                 ports = exposure.local_ports if spec.get("externalTrafficPolicy") == "Local" else exposure.ports
                 for port in await _fetch_target_ports(client, model, service, exposure.changed):
                     ports.setdefault(port.namespace, []).append(port)
-    except (KubeError, TimeoutError):
+    except KubeError, TimeoutError:
         return None
     return exposure
 

@@ -38,7 +38,7 @@ class FlowQuery(NamedTuple):
     nonce: int = 0
 
     @classmethod
-    def parse(cls, arguments: Mapping[str, Any]) -> "FlowQuery":
+    def parse(cls, arguments: Mapping[str, Any]) -> FlowQuery:
         """Raises FormatError."""
         numbers = (wire.read_number(arguments.get(name, 0), _MAX_SERIAL) for name in ("after", "nonce"))
         return cls(

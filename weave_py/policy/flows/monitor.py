@@ -36,7 +36,7 @@ async def read_page(arguments: Mapping[str, Any]) -> Any:
 
 
 @LIST_FLOWS.register
-async def list_flows(monitor: "MeshMonitor", request: Request) -> dict[str, Any]:
+async def list_flows(monitor: MeshMonitor, request: Request) -> dict[str, Any]:
     """Return the merged flows of all nodes. Raises HttpError."""
     if not request.client.source.is_root:
         raise HttpError(403, "flows are shown to root only: use sudo, or 'kubectl weave ui'", "not-root")
@@ -66,7 +66,7 @@ def _may_have_pods(node: MeshNode) -> bool:
     return node.fields is None or "policy" in node.fields
 
 
-async def _read_pages(monitor: "MeshMonitor", node: MeshNode, pages: NodePages) -> None:
+async def _read_pages(monitor: MeshMonitor, node: MeshNode, pages: NodePages) -> None:
     if node.is_absent:
         pages.fail("it has left the mesh")
     elif node.fields is None:

@@ -57,7 +57,7 @@ class _KubectlLoader(yaml.SafeLoader):
         """Construct a value. PyYAML raises all kinds of errors for one that does not fit its tag, as in `!!bool 7`."""
         try:
             return super().construct_object(node, deep)
-        except (LookupError, AttributeError, TypeError, ValueError):
+        except LookupError, AttributeError, TypeError, ValueError:
             raise yaml.MarkedYAMLError(problem=f"this is no valid {node.tag}", problem_mark=node.start_mark) from None
 
     def flatten_mapping(self, node: yaml.MappingNode) -> None:

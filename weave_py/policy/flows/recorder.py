@@ -12,7 +12,6 @@ import os
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
-from typing import TypeVar
 
 from linux.nft.wire import NftError
 from weave_py.policy import problems
@@ -36,7 +35,6 @@ _MAX_QUERY_WAIT_S = 1.0
 # These pace the periodic conntrack dumps, whose cost grows with the number of connections.
 _DUMP_PAUSE_FACTOR = 1000.0
 _MAX_DUMP_INTERVAL_S = 3600.0
-T = TypeVar("T")
 
 
 class _Pace:
@@ -214,6 +212,6 @@ class FlowRecorder:
                 self._not_stored.clear()
 
 
-def _drain_list(items: list[T]) -> Iterable[T]:
+def _drain_list[T](items: list[T]) -> Iterable[T]:
     while items:
         yield items.pop()

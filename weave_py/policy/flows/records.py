@@ -97,7 +97,7 @@ class FlowRecord:
     # This field is set only for display.
     has_http_policy: bool = False
 
-    def absorb(self, other: "FlowRecord") -> None:
+    def absorb(self, other: FlowRecord) -> None:
         """Add another record of the same flow. The later one supplies the details."""
         details = self._list_judged_details()
         self.lowest_port = min(self.lowest_port, other.lowest_port)

@@ -87,7 +87,7 @@ class FlowConnection(NamedTuple):
     flow: Flow
     client_port: int
 
-    def reverse(self) -> "FlowConnection":
+    def reverse(self) -> FlowConnection:
         flow = self.flow
         return FlowConnection(Flow(flow.destination, flow.source, flow.protocol, self.client_port), flow.port)
 
@@ -127,7 +127,7 @@ class TrackedFlow:
         has_nat = (entry.original.source, entry.original.destination) != (entry.reply.destination, entry.reply.source)
         return entry.is_picked_up and not has_nat and not self.masters
 
-    def reverse(self) -> "TrackedFlow":
+    def reverse(self) -> TrackedFlow:
         return replace(self, flow=self.connection.reverse().flow, is_reversed=not self.is_reversed)
 
     @property

@@ -94,7 +94,7 @@ class Model(PodModel):
             set(self.pods), set(self.namespaces), set(self.policies), set(self.nodes), set(self.cluster_policies)
         )
 
-    def with_policies(self, policies: Iterable[Policy | ClusterPolicy]) -> "Model":
+    def with_policies(self, policies: Iterable[Policy | ClusterPolicy]) -> Model:
         """A model in which these policies are added or replaced. It shares all other objects: only read it."""
         other = copy.copy(self)
         other.policies, other.cluster_policies = dict(self.policies), dict(self.cluster_policies)

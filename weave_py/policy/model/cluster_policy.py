@@ -202,7 +202,7 @@ def _parse_pods(kind: str, value: object, path: str) -> PodPeer:
 def _parse_selector(value: object, path: str) -> Selector:
     try:
         return selector.parse(value, path)
-    except (TypeError, AttributeError):
+    except TypeError, AttributeError:
         raise PolicyError(f"{path} is not a label selector: {value!r}") from None
 
 

@@ -18,7 +18,6 @@ descriptions. A description replaces no pod of another node: while its name is t
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from typing import TypeVar
 
 from weave_py.policy.model.objects import (
     LINGERING_MARK,
@@ -31,9 +30,6 @@ from weave_py.policy.model.objects import (
 from weave_py.policy.model.policy import NamedPort, PolicyKey
 from weave_py.policy.model.publications import Descriptions, Publications
 from weave_py.policy.model.selector import Label
-
-T = TypeVar("T")
-K = TypeVar("K")
 
 
 @dataclass(slots=True)
@@ -374,7 +370,7 @@ def _list_keys(key: PodKey, uid: str) -> Iterator[PodKey]:
     yield make_lingering_key(key, uid)
 
 
-def remove_from_index(index: dict[T, set[K]], term: T, key: K) -> None:
+def remove_from_index[T, K](index: dict[T, set[K]], term: T, key: K) -> None:
     keys = index[term]
     keys.discard(key)
     if not keys:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from ipaddress import ip_address, ip_network
-from typing import Any, TypeVar
+from typing import Any
 
 from weave_py.policy.model import selector
 from weave_py.policy.model.annotations import EGRESS_NAMES, list_unknown_annotations, parse_audit, parse_egress_names
@@ -63,7 +63,7 @@ class IpBlockPeer:
         subnets = (one for one in self.exceptions if one.num_addresses >= _MIN_SUBNET_ADDRESSES)
         return not self.network.prefixlen and any(one.overlaps(private) for one in subnets for private in _PRIVATE)
 
-    def without_aliases(self, aliases: Iterable[Network]) -> "IpBlockPeer":
+    def without_aliases(self, aliases: Iterable[Network]) -> IpBlockPeer:
         """The same block, which also excepts these networks if it stands for the Internet."""
         if not self.is_internet:
             return self
@@ -108,7 +108,6 @@ class NamedPort:
 
 
 Peer = PodPeer | IpBlockPeer | NodePeer | NamePeer
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,11 +160,11 @@ class Policy:
         """What follows `#` in a rule's name: its index, or the name of the annotation that it comes from."""
         return "egress-names" if self.rules[direction][number].has_names else str(number)
 
-    def without_rules(self, error: str) -> "Policy":
+    def without_rules(self, error: str) -> Policy:
         """The same policy without its rules, so that it isolates its pods and allows nothing."""
         return replace(self, rules=dict.fromkeys(self.rules, ()), error=error, name_patterns=frozenset())
 
-    def without_aliases(self, aliases: Collection[Network]) -> "Policy":
+    def without_aliases(self, aliases: Collection[Network]) -> Policy:
         """The same policy, whose blocks for the Internet except these networks."""
 
         def narrow(rule: PolicyRule) -> PolicyRule:
@@ -174,7 +173,7 @@ class Policy:
 
         return replace(self, rules={direction: tuple(map(narrow, rules)) for direction, rules in self.rules.items()})
 
-    def with_node_bridges(self) -> "Policy":
+    def with_node_bridges(self) -> Policy:
         """The same policy, whose ingress rules also admit the bridge addresses of the nodes in their ipBlocks."""
 
         def widen(rule: PolicyRule) -> PolicyRule:
@@ -235,7 +234,7 @@ def _parse_name_rules(
     )
 
 
-def _parse_or_fail_closed(parser: Callable[[], T], strictest: T, errors: list[str]) -> T:
+def _parse_or_fail_closed[T](parser: Callable[[], T], strictest: T, errors: list[str]) -> T:
     """Return the parsed value. If it is invalid, record the error and return the strictest substitute."""
     try:
         return parser()

@@ -47,7 +47,7 @@ class Publication(NamedTuple):
     templates: Mapping[str, Template] = {}
     hashes: Mapping[PodKey, bytes] = {}
 
-    def add_signature(self, sign: Sign) -> "Publication":
+    def add_signature(self, sign: Sign) -> Publication:
         hashes = (_hash_row("/".join(key), self._encode_pod(key)) for key in self.described)
         return self._replace(signature=sign(_SIGNATURE_CONTEXT, self._make_statement(hashes)).hex())
 
@@ -64,7 +64,7 @@ class Publication(NamedTuple):
     def _make_statement(self, hashes: Iterable[bytes]) -> bytes:
         return f"{self.node} {self.boot_id} {self.version} ".encode() + b"".join(sorted(hashes))
 
-    def encode_changes(self, previous: "Publication") -> dict[str, str]:
+    def encode_changes(self, previous: Publication) -> dict[str, str]:
         """Return the rows that lead from the previous publication to this one."""
         rows = {_HEADER: f"{self.node} {self.boot_id} {self.version} {self.signature}".rstrip()}
         before, after = (dict(map(encode_template, one.described.values())) for one in (previous, self))
@@ -82,7 +82,7 @@ class Publication(NamedTuple):
             fields += encode_template(pod)[0].removeprefix(TEMPLATE_MARK), pod.created
         return " ".join(fields)
 
-    def apply_changes(self, rows: Mapping[str, str]) -> "Publication":
+    def apply_changes(self, rows: Mapping[str, str]) -> Publication:
         """Return this publication with the rows applied.
 
         A malformed row withdraws its pod. Raises ValueError if the header is withdrawn or malformed.

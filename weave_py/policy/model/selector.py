@@ -6,7 +6,7 @@ Selectors have a canonical form, so that equivalent ones are equal and share one
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from sys import intern
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from weave_py.policy.model.errors import PolicyError
 
@@ -100,10 +100,7 @@ def _make_requirement(key: str, operator: str, values: Iterable[str]) -> Require
     return Requirement(intern(key), intern(operator), tuple(sorted({intern(str(value)) for value in values})))
 
 
-Item = TypeVar("Item")
-
-
-class SelectorIndex(Generic[Item]):
+class SelectorIndex[Item]:
     """Maps selectors to items, and finds the items that match given labels without trying every selector.
 
     Each scope (a namespace) is separate. A selector that requires a certain label is stored under that label.
@@ -124,7 +121,7 @@ class SelectorIndex(Generic[Item]):
         if not items:
             self._buckets.pop(bucket, None)
 
-    def copy(self) -> "SelectorIndex[Item]":
+    def copy(self) -> SelectorIndex[Item]:
         copied: SelectorIndex[Item] = SelectorIndex()
         copied._buckets = {bucket: dict(items) for bucket, items in self._buckets.items()}
         return copied

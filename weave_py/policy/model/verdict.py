@@ -182,7 +182,7 @@ class Verdict:
             return False
         return self.exemption is not None or (self.egress.allowed and self.ingress.allowed and not self.closed)
 
-    def restrict_to(self, node: str) -> "Verdict":
+    def restrict_to(self, node: str) -> Verdict:
         """The verdict of one node's rules, which judge only the ends that are its own pods."""
         egress, ingress = (
             side if side.pod is None or side.pod.node == node else Side(side.direction, side.pod, (), None)

@@ -48,12 +48,12 @@ def parse_response(message: bytes) -> Resolution | None:
         if flags & (RESPONSE | OPCODE | RCODE) != RESPONSE or questions != 1 or not answers:
             return None
         reader = _RecordReader(message)
-    except (IndexError, struct.error):
+    except IndexError, struct.error:
         raise MessageError("question goes beyond the response") from None
     try:
         for _ in range(answers):
             reader.read_record()
-    except (IndexError, struct.error):
+    except IndexError, struct.error:
         # Some clients use the whole records of a truncated response.
         if not flags & TRUNCATED:
             raise MessageError("record goes beyond the response") from None

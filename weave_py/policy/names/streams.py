@@ -68,7 +68,7 @@ class MessageExtractor:
             if protocol == _UDP:
                 return [transport[8 : int.from_bytes(transport[4:6], "big")]]
             return self._read_segment(addresses, transport) if protocol == _TCP else []
-        except (IndexError, struct.error):
+        except IndexError, struct.error:
             return []
 
     def _read_segment(self, addresses: bytes, segment: bytes) -> list[bytes]:

@@ -54,7 +54,7 @@ def _merge_output(pages: NodePages, node: str, state: str, output: Iterable[str]
             break
         try:
             pages.add_page({**json.loads(line), "node": node})
-        except (ValueError, TypeError, RecursionError):
+        except ValueError, TypeError, RecursionError:
             error = line[:200]
     if pages.query is not None:
         pages.add_page({"error": error})

@@ -52,7 +52,7 @@ def parse_result(text: bytes) -> Attachment | None:
         interfaces = [str(one["name"]) for one in result.get("interfaces") or () if not one.get("sandbox")]
         addresses = [str(ip_interface(one["address"]).ip) for one in result.get("ips") or ()]
         return None if document["ifName"] == "lo" else Attachment(pod_id, interfaces, addresses)
-    except (KeyError, TypeError, ValueError, AttributeError):
+    except KeyError, TypeError, ValueError, AttributeError:
         return None
 
 

@@ -154,7 +154,7 @@ def _may_judge(host: CheckedHost) -> bool:
     return any(row["State"] in ("established", "pending") for row in host.sections["Router"]["Connections"] or ())
 
 
-def _find_missed_ranges(host: CheckedHost, ipam: "IpamReport") -> Iterator[Finding]:
+def _find_missed_ranges(host: CheckedHost, ipam: IpamReport) -> Iterator[Finding]:
     """Each unreachable owner whose addresses are needed, or else all of them together."""
     unreachable: Counter[tuple[str, str]] = Counter()
     needed = find_needed_owners(ipam, on_kubernetes="Cluster" in host.sections)

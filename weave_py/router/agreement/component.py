@@ -64,7 +64,7 @@ class AntiEntropy(Component):
     async def stop(self) -> None:
         self.gossip.stop()
 
-    def report(self, detail: Detail) -> "Report":
+    def report(self, detail: Detail) -> Report:
         return {"Agreement": self.gossip.report()}
 
     def _digest_topology(self, message: bytes) -> SubjectDigest | None:
@@ -257,7 +257,7 @@ class AgreementGossip(Gossiper):
         """Count the peers that have differed for longer than convergence takes."""
         return self._agreement.count_differing(self._read_clock())
 
-    def report(self) -> "AgreementReport":
+    def report(self) -> AgreementReport:
         now = self._read_clock()
         self._agreement.set_own_digests(self._read_digests(), now)
         return self._agreement.report(self._peers(), now)

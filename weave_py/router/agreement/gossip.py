@@ -327,7 +327,7 @@ class Agreement:
         before = now - _convergence_time(len(self._names))
         return sum([min(peer.since.values()) <= before for peer in self._peers.values() if peer.since])
 
-    def report(self, peers: Iterable[tuple[PeerName, str]], now: float) -> "AgreementReport":
+    def report(self, peers: Iterable[tuple[PeerName, str]], now: float) -> AgreementReport:
         """The report's section `Agreement`, for these peers (name and nickname)."""
         others = sorted(peers)
         convergence = _convergence_time(len(others))
@@ -343,7 +343,7 @@ class Agreement:
         reported = [self._ours, *(peer.digests for peer in self._peers.values())]
         return subject not in _RARE_SUBJECTS or any(subject in each and each[subject].count for each in reported)
 
-    def _summarize_subject(self, subject: str, others: list[tuple[PeerName, str]]) -> "SubjectReport":
+    def _summarize_subject(self, subject: str, others: list[tuple[PeerName, str]]) -> SubjectReport:
         known = [self._peers[name] for name, _ in others if name in self._peers]
         comparable = [peer for peer in known if subject in peer.digests] if subject in self._ours else []
         differ = sum(1 for peer in comparable if subject in peer.since)
@@ -355,7 +355,7 @@ class Agreement:
             "Unknown": len(others) - len(comparable),
         }
 
-    def _describe_peer(self, name: PeerName, nickname: str, now: float, convergence: float) -> "PeerAgreement":
+    def _describe_peer(self, name: PeerName, nickname: str, now: float, convergence: float) -> PeerAgreement:
         is_known, peer = name in self._peers, self._peers.get(name) or _PeerState()
         return {
             "Name": format_peer_name(name),
@@ -388,7 +388,7 @@ def _convergence_time(peers: int) -> float:
     return _CONVERGENCE_S + _record_intervals(peers)[1]
 
 
-def _describe_digest(value: SubjectDigest) -> "DigestReport":
+def _describe_digest(value: SubjectDigest) -> DigestReport:
     return {"Digest": f"{value.value:016x}", "Count": value.count}
 
 
@@ -400,7 +400,7 @@ def describe_prefix_difference(theirs: int, ours: int) -> str:
     return other if ours else "gives containers IPv6 addresses, this host does not"
 
 
-def format_agreement(document: "AgreementReport") -> str:
+def format_agreement(document: AgreementReport) -> str:
     """`/status/agree`: a line for each subject, then one for each peer that differs or sent no record."""
     lines = []
     for row in document["Subjects"]:

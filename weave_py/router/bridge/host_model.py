@@ -105,7 +105,7 @@ class HostModel(Component):
         try:
             self._rules = self._rules or self._sharing.enter_context(RuleIndex().share())
             return self._rules.read_versions()
-        except (NftError, OSError):
+        except NftError, OSError:
             return RuleVersions(object(), object())
 
     def count_route_changes(self) -> int:

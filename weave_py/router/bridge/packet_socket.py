@@ -11,10 +11,10 @@ if TYPE_CHECKING:
 
 _SO_COOKIE, _COOKIE_BYTES = 57, 8
 # Like the sockets themselves, this belongs to the process.
-_cookie_maps: list["BpfMap"] = []
+_cookie_maps: list[BpfMap] = []
 
 
-def register_sockets_in(cookies: "BpfMap") -> None:
+def register_sockets_in(cookies: BpfMap) -> None:
     """Keep the cookies of all further sockets in this map, for as long as they are open."""
     _cookie_maps.append(cookies)
 

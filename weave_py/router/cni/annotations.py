@@ -7,7 +7,7 @@ shows as an Event of the pod. Unknown keys are no error, since pods had them bef
 
 from collections.abc import Callable, Mapping
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from weave_py.router.cni.errors import INVALID_CONFIGURATION, CniError
 from weave_py.router.cni.fields import POD_ANNOTATIONS, Document, invalid_field, parse_mac, quote_value, read_object
@@ -21,7 +21,6 @@ _KNOWN_NAMES = frozenset(key.partition("/")[2] for key in KNOWN_KEYS)
 BANDWIDTH = {direction: f"kubernetes.io/{direction}-bandwidth" for direction in ("ingress", "egress")}
 # How similar a prefix must be to ours to count as a misspelling. "weaveworks" does, "flux.weave.works" does not.
 _MISSPELT_RATIO = 0.85
-T = TypeVar("T", IPv4Address | IPv6Address, IPv4Network | IPv6Network)
 
 
 class Annotations(NamedTuple):
@@ -62,7 +61,9 @@ def split_list(text: str) -> list[str]:
     return text.replace(",", " ").split()
 
 
-def _parse_families(annotations: Annotations, key: str, parse: Callable[[str], T], expected: str) -> tuple[T, ...]:
+def _parse_families[T: (IPv4Address | IPv6Address, IPv4Network | IPv6Network)](
+    annotations: Annotations, key: str, parse: Callable[[str], T], expected: str
+) -> tuple[T, ...]:
     text = annotations.texts.get(key)
     if text is None:
         return ()

@@ -145,7 +145,7 @@ class PodFilters:
     async def read_pod_names(self) -> None:
         await self._pod_names.update_names([row.pod[1] for row in tuple(self._ports.values())], time.monotonic())
 
-    def report(self) -> "AntiSpoofingReport":
+    def report(self) -> AntiSpoofingReport:
         """Return each filtered port with its dropped packets by kind, and the sum for the pods that have ended."""
         rows: list[FilteredPort] = []
         names = self._pod_names.names

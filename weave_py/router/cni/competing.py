@@ -68,7 +68,7 @@ def _calls_our_plugin(path: Path) -> bool:
 def _read_configuration(path: Path) -> dict[str, object]:
     try:
         document = json.loads(path.read_text(encoding="utf-8", errors="replace"), object_pairs_hook=normalize_keys)
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         return {}
     return document if isinstance(document, dict) else {}
 

@@ -125,5 +125,5 @@ def parse_configuration(text: str) -> tuple[dict[str, Any], dict[str, Any]]:
     try:
         document = json.loads(text)
         return document, next(plugin for plugin in document["plugins"] if plugin.get("type") == "weave-net")
-    except (ValueError, RecursionError, KeyError, TypeError, AttributeError, StopIteration):
+    except ValueError, RecursionError, KeyError, TypeError, AttributeError, StopIteration:
         return {}, {}

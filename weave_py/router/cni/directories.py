@@ -43,7 +43,7 @@ def find_cni_directories(root: Path) -> list[CniDirectories]:
             _resolve_below(root, _first_absolute_path(directories, f"/{DEFAULT.plugins}")),
             _resolve_below(root, _first_absolute_path([configurations], f"/{DEFAULT.configurations}")),
         )
-        if not any(all(map(is_same_directory, configured, known)) for known in locations):
+        if not any(all(map(is_same_directory, configured, known, strict=True)) for known in locations):
             locations.append(configured)
     return locations
 
@@ -119,7 +119,7 @@ def _read_toml(path: Path) -> Mapping[str, Any]:
     """Read a TOML file. A missing or invalid one counts as empty, because its runtime cannot start with it either."""
     try:
         text = decode_text(path.read_bytes(), "replace")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
     # Imported late, because most hosts have no such file.
     import tomllib

@@ -29,7 +29,7 @@ class Exemption(NamedTuple):
     sources: frozenset[Source] = frozenset()
     any_source: bool = False  # turns the filter off
 
-    def merge(self, other: "Exemption") -> "Exemption":
+    def merge(self, other: Exemption) -> Exemption:
         """Return the union of both exemptions."""
         return Exemption(self.sources | other.sources, self.any_source or other.any_source)
 

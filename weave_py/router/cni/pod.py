@@ -170,7 +170,7 @@ def _is_foreign_interface(netns_fd: int, container: str, interface: str) -> bool
     try:
         link = netns.run_in_namespace(netns_fd, lambda: get_link(interface))
         port = None if link is None or link.peer is None else get_link_by_index(link.peer)
-    except (HostError, OSError):
+    except HostError, OSError:
         return False
     alias = None if port is None else parse_pod_alias(port.alias)
     return alias is not None and alias.container != container

@@ -120,7 +120,7 @@ def is_plugin_surely_missing(root: Path) -> bool:
     try:
         sees_plugins = json.loads((default.plugins / _RECORD).read_bytes())["seesPlugins"]
         codes = {finding.code for finding in _find_visible_problems(default, root, sees_plugins=sees_plugins)}
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return False
     return bool(sees_plugins) and CNI_PLUGIN_MISSING.code in codes
 

@@ -18,7 +18,7 @@ import os
 import re
 from collections.abc import Awaitable, Callable
 from ipaddress import IPv4Interface
-from typing import ParamSpec, Protocol, TypeVar
+from typing import Protocol
 
 from linux.netlink.links import list_links
 from weave_py.router.bridge.ports.pod_port import (
@@ -49,8 +49,6 @@ _SPOOL_RETRY_S = 30.0  # between attempts to complete the spooled releases
 _WEAVE_NET_NETWORK = "weave"
 # The form of the container IDs that runtimes give to pod sandboxes.
 _SANDBOX_ID = re.compile(r"[0-9a-f]{64}")
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class _UnstoredReleaseError(CniError):
@@ -58,7 +56,7 @@ class _UnstoredReleaseError(CniError):
 
 
 class ThreadRunner(Protocol):
-    def __call__(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Awaitable[T]: ...
+    def __call__[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Awaitable[T]: ...
 
 
 def list_identifiers(request: ShimRequest) -> tuple[str, ...]:

@@ -25,7 +25,7 @@ class _Saved(NamedTuple):
 class ReloadedNames:
     """The names of the containers that have recently had a DEL. `now` is the monotonic time in seconds."""
 
-    def __init__(self, names: "NameRegistry") -> None:
+    def __init__(self, names: NameRegistry) -> None:
         self._names = names
         self._saved: dict[tuple[str, ...], _Saved] = {}
 

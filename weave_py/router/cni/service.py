@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from ipaddress import IPv4Interface, IPv4Network, ip_interface
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from weave_py.router.bridge.ports.identity import Identity
 from weave_py.router.bridge.ports.pod_names import name_port
@@ -70,8 +70,6 @@ _INTERFACE_NAME = re.compile(r"[^\s/:%@\ufffd]+")
 _MAX_INTERFACE_BYTES = 15
 _CONTAINER_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
 _IPAM_DISABLED = "addresses are not allocated: the router was started without --ipalloc-range"
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class CniService:
@@ -349,7 +347,9 @@ class CniService:
             addresses, reported_routes, network.dns, interfaces, network.prev_result
         ), attachment.host_index
 
-    async def _enforce_policy(self, request: ShimRequest, addresses: list[str], attaching: asyncio.Future[T]) -> None:
+    async def _enforce_policy[T](
+        self, request: ShimRequest, addresses: list[str], attaching: asyncio.Future[T]
+    ) -> None:
         """Have the pod's rules written while its port is created, and return once they are in force for that port."""
         if self._policy is not None:
             await self._policy.announce_pod(addresses, _identify_pod(request))
@@ -409,7 +409,9 @@ class CniService:
         if obstacle is not None and obstacle.missing is Prerequisite.RING:
             raise CniError(obstacle.text, NOT_AVAILABLE)
 
-    def _run_in_thread(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
+    def _run_in_thread[**P, T](
+        self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> asyncio.Future[T]:
         return asyncio.get_running_loop().run_in_executor(self._workers, partial(function, *args, **kwargs))
 
 

@@ -36,7 +36,7 @@ class StartCheck:
     """
 
     def __init__(
-        self, has_ring: Callable[[], bool], policy: "PodPolicy | None", clock: Callable[[], float] = time.monotonic
+        self, has_ring: Callable[[], bool], policy: PodPolicy | None, clock: Callable[[], float] = time.monotonic
     ) -> None:
         self.policy = policy
         self._has_ring = has_ring

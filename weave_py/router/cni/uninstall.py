@@ -86,7 +86,7 @@ def _release_attachments(root: Path, plugin_directories: Sequence[Path]) -> Iter
             attachment = json.loads(path.read_bytes())
             network = json.loads(base64.b64decode(attachment["config"]))
             chained = [plugin for plugin in network["plugins"] if plugin["type"] != _OWN_TYPE]
-        except (OSError, ValueError, KeyError, TypeError):
+        except OSError, ValueError, KeyError, TypeError:
             # It is another program's file, or the runtime has just removed it.
             continue
         if len(chained) == len(network["plugins"]):

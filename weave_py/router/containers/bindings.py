@@ -60,7 +60,7 @@ class _Claim(NamedTuple):
 class Bindings(Component):
     """The bindings of the whole mesh, and duplicate address detection."""
 
-    _replica: "Replica[Any]"
+    _replica: Replica[Any]
     _addresses: AddressMonitor
     _filters: FilterUpdates
 

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Sequence
 from functools import partial
 from ipaddress import IPv4Interface
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from weave_py.router.bridge.find import find_bridge
 from weave_py.router.bridge.ports.owners import EXPOSED, is_container_id, shorten_id
@@ -31,15 +31,13 @@ if TYPE_CHECKING:
     from weave_py.router.bridge.ports.discovery import AttachedContainer
     from weave_py.router.containers.client import Use
 
-T = TypeVar("T")
-
 
 def _require_root() -> None:
     if os.geteuid() != 0:
         raise CliError("this command changes network interfaces: run it as root")
 
 
-def run_as_root(operation: Callable[[], T]) -> T:
+def run_as_root[T](operation: Callable[[], T]) -> T:
     """Run an operation on this host's network, which needs root. Raises CliError."""
     from linux.errors import HostError
 
@@ -260,7 +258,7 @@ def list_containers(*targets: str, as_json: bool = False) -> int:
     return print_result("".join(" ".join(row).removesuffix(" ") + "\n" for row in rows), document, as_json)
 
 
-def _name_containers(containers: "Sequence[AttachedContainer]") -> list[str]:
+def _name_containers(containers: Sequence[AttachedContainer]) -> list[str]:
     from weave_py.router.containers.runtime_names import fetch_container_names
 
     has_unnamed = any(is_container_id(entry.container_id) and not entry.pod for entry in containers)
@@ -268,7 +266,7 @@ def _name_containers(containers: "Sequence[AttachedContainer]") -> list[str]:
     return [entry.pod or names.get(entry.container_id) or shorten_id(entry.ident) for entry in containers]
 
 
-def _find_container(containers: "Sequence[AttachedContainer]", target: str) -> "list[AttachedContainer]":
+def _find_container(containers: Sequence[AttachedContainer], target: str) -> list[AttachedContainer]:
     """Find a container by its identifier or NAMESPACE/NAME, by a prefix of its ID, or as a target. Raises CliError.
 
     A container has one entry for each of its interfaces.
@@ -339,7 +337,7 @@ def hide(*operands: str, as_json: bool = False) -> int:
     return _print_removal(hidden, remarks, as_json)
 
 
-def _judge_hiding(cidr: str, addresses: Sequence[str], uses: "Sequence[Use]", *, is_named: bool) -> tuple[bool, str]:
+def _judge_hiding(cidr: str, addresses: Sequence[str], uses: Sequence[Use], *, is_named: bool) -> tuple[bool, str]:
     """Return whether to hide an address, and a remark. The gateway of containers goes only if the user names it."""
     present = {use.cidr for use in uses}
     if present and cidr not in present:

@@ -126,7 +126,7 @@ class LocalContainers(Component):
             self._dns.reconcile(running, {*map(str, _list_used(seen)), *table.leases.list_lasting_addresses()})
         self._report_orphans(seen)
 
-    def _prepare_leases(self, ipam: "Ipam", seen: Observation) -> None:
+    def _prepare_leases(self, ipam: Ipam, seen: Observation) -> None:
         for holder in ipam.owned():
             self._table.record_container_lease(holder)
         in_use = {cidr.addr for port in seen.ports.values() if port for cidr in port.cidrs}

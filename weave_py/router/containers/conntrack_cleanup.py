@@ -157,7 +157,7 @@ class ConntrackCleaner:
             answers[host] = await self._call(host, number, _encode_message(_Kind.QUERY, number, suspects[host]))
 
         async def ask_all() -> None:
-            await asyncio.gather(*map(ask, asked, self._numbers))
+            await asyncio.gather(*map(ask, asked, self._numbers, strict=False))
 
         await run_until_first_ends(ask_all(), stop.wait())
         for host in asked:

@@ -75,7 +75,7 @@ class ContainerFilters:
                     self._errors[port.index] = error.strerror or str(error)
         self._problem.set_error(next(iter(self._errors.values()), ""))
 
-    def report(self) -> "list[FilteredContainer]":
+    def report(self) -> list[FilteredContainer]:
         """Return the containers whose filter has dropped frames, unless it has been opened since."""
         with self._lock:
             states = [(one, one.filter.read()) for one in self._filtered.values()]

@@ -22,8 +22,8 @@ class LeasesAndNames:
 
     def __init__(
         self,
-        ipam: "Ipam | None",
-        dns: "NameRegistry | None",
+        ipam: Ipam | None,
+        dns: NameRegistry | None,
         log: logging.Logger,
         families: Callable[[], Families] = Families,
     ) -> None:
@@ -91,7 +91,7 @@ class LeasesAndNames:
                 self.dns.add(hostname, successor, address)
             self.dns.container_died(container)
 
-    def _claim_address(self, ipam: "Ipam", claim: Claim) -> None:
+    def _claim_address(self, ipam: Ipam, claim: Claim) -> None:
         # A floating address must not turn a lease that lasts until DELETE into one that ends with a container.
         holder, cidr, is_container = claim.holder, claim.cidr, claim.is_container and claim.holder not in ipam.owned()
         if (previous := ipam.find_holder(cidr.addr)) is None:

@@ -72,7 +72,7 @@ class ReleasedAddresses(Component):
     `bindings` are those of containers.
     """
 
-    _replica: "Replica[Any]"
+    _replica: Replica[Any]
 
     def __init__(
         self,

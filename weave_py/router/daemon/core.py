@@ -77,8 +77,8 @@ class Core(NamedTuple):
     raw_sockets: RawSocketGuard
     exposure: Exposure
     bindings: Bindings
-    addresses: "IpamComponent | None"
-    names: "DnsComponent | None"
+    addresses: IpamComponent | None
+    names: DnsComponent | None
     endpoints: EndpointTable
     anti_entropy: AntiEntropy
     doctor: Doctor
@@ -92,11 +92,11 @@ class Core(NamedTuple):
         return self.mesh.router
 
     @property
-    def ipam(self) -> "Ipam | None":
+    def ipam(self) -> Ipam | None:
         return None if self.addresses is None else self.addresses.service
 
     @property
-    def dns(self) -> "NameService | None":
+    def dns(self) -> NameService | None:
         return None if self.names is None else self.names.service
 
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from weave_py.shared.runtime.report_types import PeerReport
 
 
-def list_abridged_peers(topology: Topology, routes: Routes) -> "list[PeerReport]":
+def list_abridged_peers(topology: Topology, routes: Routes) -> list[PeerReport]:
     """The report's `Peers` without the links that both ends list. Values that no check reads are zero or empty."""
     return [
         {

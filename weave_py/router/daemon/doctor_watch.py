@@ -199,7 +199,7 @@ class DoctorWatch:
         """The confirmed findings, and the problems that are set."""
         return [tracked.finding for tracked in self._list_confirmed()] + [record.finding for record in list_problems()]
 
-    def report(self) -> "list[FindingReport]":
+    def report(self) -> list[FindingReport]:
         rows = [build_finding_row(tracked.finding, tracked.since) for tracked in self._list_confirmed()]
         rows.extend(
             {**build_finding_row(record.finding, record.since), "Registered": True} for record in list_problems()
@@ -207,7 +207,7 @@ class DoctorWatch:
         return rows
 
 
-def _run_link_checks(host: CheckedHost) -> "CheckResult":
+def _run_link_checks(host: CheckedHost) -> CheckResult:
     from weave_py.router.daemon.checks import CHECKS
     from weave_py.router.daemon.examine import run_checks
 
@@ -218,7 +218,7 @@ def _is_registered(finding: Finding) -> bool:
     return any(record.finding.key == finding.key or record.finding.what == finding.what for record in list_problems())
 
 
-def _run_quick_checks(host: CheckedHost, *, same_kernel: bool) -> "CheckResult":
+def _run_quick_checks(host: CheckedHost, *, same_kernel: bool) -> CheckResult:
     """Run the quick checks. Their modules are imported here, in a thread, since that may take a second.
 
     `same_kernel` skips the checks of the kernel, because the last round found nothing and their inputs are unchanged.

@@ -58,7 +58,7 @@ def _read_first_existing(*paths: Path) -> bytes:
     for path in paths:
         try:
             return path.read_bytes()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             continue
         except OSError as error:
             raise HostError(f"unable to read {path}: {error.strerror}; the peer name depends on it") from error

@@ -18,14 +18,14 @@ if TYPE_CHECKING:
 class Parts:
     """The classes of the optional parts; None for one that is turned off."""
 
-    ipam: "type[IpamComponent] | None" = None
-    bound_addresses: "type[BoundAddresses] | None" = None
-    released_addresses: "type[ReleasedAddresses] | None" = None
-    names: "type[DnsComponent] | None" = None
-    internal_containers: "type[InternalContainers] | None" = None
-    pods: "type[Pods] | None" = None
-    owner_relay: "type[OwnerRelay] | None" = None
-    policy_client: "type[PolicyClient] | None" = None
+    ipam: type[IpamComponent] | None = None
+    bound_addresses: type[BoundAddresses] | None = None
+    released_addresses: type[ReleasedAddresses] | None = None
+    names: type[DnsComponent] | None = None
+    internal_containers: type[InternalContainers] | None = None
+    pods: type[Pods] | None = None
+    owner_relay: type[OwnerRelay] | None = None
+    policy_client: type[PolicyClient] | None = None
 
     def __init__(self, settings: Settings) -> None:
         if settings.ipalloc_range is not None:

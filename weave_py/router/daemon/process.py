@@ -129,7 +129,7 @@ def run_router(
     return 1
 
 
-def _find_move(settings: Settings, store: Store, log: logging.Logger) -> "UnconfirmedMove | None":
+def _find_move(settings: Settings, store: Store, log: logging.Logger) -> UnconfirmedMove | None:
     if not detect_move(store, read_machine(settings.host_root)):
         return None
     from weave_py.router.daemon.move import UnconfirmedMove
@@ -140,7 +140,7 @@ def _find_move(settings: Settings, store: Store, log: logging.Logger) -> "Unconf
 async def _run_daemon(
     settings: Settings,
     prepared: Prepared,
-    move: "UnconfirmedMove | None",
+    move: UnconfirmedMove | None,
     stand_by: Callable[[], NoReturn] | None,
     log: logging.Logger,
 ) -> NoReturn:

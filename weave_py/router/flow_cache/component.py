@@ -292,7 +292,7 @@ class FlowCache(Component):
         await asyncio.sleep(_IDLE_CONNECTION_S)
         await Reconciler("idle-connections", expire, self._log, interval=_IDLE_CONNECTION_S).run()
 
-    def _describe_cache(self) -> "FlowCacheReport":
+    def _describe_cache(self) -> FlowCacheReport:
         ports = sorted(self._programs.ports.values())
         reason, remedy = self._find_tcp_obstacle() or ("", "")
         problem = self._reconciler.problem.error or self._refusal.error

@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from weave_py.shared.runtime.report_types import Report
 
 
-def format_flow_cache(report: "Report") -> str:
+def format_flow_cache(report: Report) -> str:
     """`/status/flow-cache`: what is cached, and why anything else is not."""
     cache = report["FlowCache"]
     rows: list[tuple[str, object]] = [("Mode", cache["Mode"]), ("Protocols", ", ".join(cache["Protocols"]) or "none")]

@@ -21,8 +21,8 @@ class Findings(NamedTuple):
     # These may keep the checkpoints of a TCP connection from its conntrack entry.
     diverting: frozenset[str] = frozenset()
 
-    def merge(self, other: "Findings") -> "Findings":
-        return Findings(*map(frozenset.union, self, other))
+    def merge(self, other: Findings) -> Findings:
+        return Findings(*map(frozenset.union, self, other, strict=True))
 
 
 @dataclass(slots=True, eq=False, repr=False)

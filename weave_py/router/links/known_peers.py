@@ -36,7 +36,7 @@ _SETTLE_S = 1.0
 
 def create_known_peers(
     router: Router, store: Store, list_direct_ips: Callable[[], Collection[str]], log: logging.Logger
-) -> "KnownPeers | None":
+) -> KnownPeers | None:
     """Return the component, unless the router requires a password or was configured to admit everybody."""
     if not router.config.password_optional and NO_PASSWORD in (router.passwords or (NO_PASSWORD,)):
         return KnownPeers(router, store, list_direct_ips, log)

@@ -57,7 +57,7 @@ class MtuClaim(NamedTuple):
     since: int
     mtu: int
 
-    def merge(self, other: "MtuClaim", now_ms: int) -> "MtuClaim":
+    def merge(self, other: MtuClaim, now_ms: int) -> MtuClaim:
         """Return our claim after a contact with the other's host."""
         winner = min(self, other)
         return winner._replace(since=now_ms) if winner.since == ALONE else winner

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from weave_py.shared.runtime.report_types import ConnectionReport, ForwardingReport, LearnedMac
 
 
-def build_fields(service: MeshService, datapaths: DataPaths, detail: Detail) -> "ForwardingReport":
+def build_fields(service: MeshService, datapaths: DataPaths, detail: Detail) -> ForwardingReport:
     """Return `Interface`, `CaptureStats` and `MACs` as in Weave Net's report, followed by weave_py's additions."""
     wall_clock_offset = time.time() - asyncio.get_running_loop().time()
     macs: list[LearnedMac] = [
@@ -52,7 +52,7 @@ def build_fields(service: MeshService, datapaths: DataPaths, detail: Detail) -> 
     return cast("ForwardingReport", fields | datapaths.report(lists=detail is Detail.FULL))
 
 
-def add_traffic(rows: "list[ConnectionReport] | None", status: MeshStatus, datapaths: DataPaths) -> None:
+def add_traffic(rows: list[ConnectionReport] | None, status: MeshStatus, datapaths: DataPaths) -> None:
     """Add `Counters` to the row of each live connection: its frames on all data paths, and its control traffic."""
     traffic_by_peer = datapaths.read_traffic()
     for row, connection in zip(rows or (), status.connections, strict=True):

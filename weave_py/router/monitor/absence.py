@@ -72,14 +72,14 @@ class AbsentPeers:
             self._symptoms = symptoms
             self._sources.on_links_changed(any(suspects))
 
-    def report_silent_peers(self) -> "list[SilentPeer]":
+    def report_silent_peers(self) -> list[SilentPeer]:
         """The report's section `Silent`."""
         return [
             {"Name": format_peer_name(name), "GivenAddress": self.silent.find_given_address(name)}
             for name in sorted(self.silent.refresh())
         ]
 
-    def report_absent_peers(self) -> "list[AbsentPeer]":
+    def report_absent_peers(self) -> list[AbsentPeer]:
         """The report's section `Absent`. It has the silent peers as `report_silent_peers` has last found them."""
         missed = self._list_missed()
         return [
@@ -93,7 +93,7 @@ class AbsentPeers:
             for name in sorted(self.list_departed().union(self._states.silent))
         ]
 
-    def report_failed_targets(self) -> "dict[str, FailedTarget]":
+    def report_failed_targets(self) -> dict[str, FailedTarget]:
         """The report's section `FailedTargets`."""
         maker = self._router.connection_maker
         given, peers = maker.direct_addresses, {at: maker.find_last_peer(at) for at in maker.list_errors()}

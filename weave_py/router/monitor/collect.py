@@ -86,11 +86,11 @@ class MonitorSources(NamedTuple):
     """The parts of the running router that the monitor reads."""
 
     service: MeshService
-    datapaths: "DataPaths"
-    ipam: "Ipam | None"
-    names: "NameService | None"
+    datapaths: DataPaths
+    ipam: Ipam | None
+    names: NameService | None
     families: Callable[[], Families]
-    findings: "Callable[[], list[FindingReport]]"
+    findings: Callable[[], list[FindingReport]]
     bridge: str
     policy: PolicyPoller
     on_kubernetes: bool = False
@@ -325,7 +325,7 @@ class StateCollector:
         return tuple(text for cidr in cidrs[:_MAX_POD_ADDRESSES] for text in _format_addresses(families, cidr))
 
 
-def _cap_findings(findings: "list[FindingReport]") -> "Iterator[FindingReport]":
+def _cap_findings(findings: list[FindingReport]) -> Iterator[FindingReport]:
     """Cap the findings of each check. One fault can give every node a finding about every other: N³ to read in all."""
     counts: Counter[str] = Counter()
     for finding in findings:

@@ -131,7 +131,7 @@ def merge_events(
     for name, rows, skew in answers:
         try:
             events += [_parse_event(nickname, format_peer_name(name), row, skew) for row in islice(rows, _MAX_ROWS)]
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             invalid.append(format_peer_name(name))
     events.sort(key=lambda event: event["At"])
     return events, [*silent, *invalid]

@@ -55,7 +55,7 @@ class LinkField(NamedTuple):
     nat: str = ""
 
     @classmethod
-    def parse_value(cls, value: FieldValue | None) -> "LinkField":
+    def parse_value(cls, value: FieldValue | None) -> LinkField:
         return cls._make(coerce_values(value, *cls()))
 
 
@@ -340,7 +340,7 @@ def _rank_end(end: ReportedLink) -> tuple[int, ...]:
 def _merge_statistics(one: LinkStatistics, other: LinkStatistics) -> LinkStatistics:
     """Merge the statistics of both ends. The shorter round-trip time is right, since a busy end only adds delay."""
     rtts = [statistics.round_trip for statistics in (one, other) if statistics.round_trip]
-    return LinkStatistics._make(map(max, one, other))._replace(round_trip=min(rtts, default=0.0))
+    return LinkStatistics._make(map(max, one, other, strict=True))._replace(round_trip=min(rtts, default=0.0))
 
 
 class ReportedPod(NamedTuple):

@@ -7,7 +7,6 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from itertools import pairwise
-from typing import TypeVar
 
 from mesh.base.names import PeerName, format_peer_name, peer_name_to_bytes
 from mesh.overlay.bridge_mtu import MIN_MTU
@@ -39,7 +38,6 @@ _KINDS = {
 }
 _UNKNOWN_POD = "neither a node nor a pod is called {!r}: give a node, or a pod's address, name, NAMESPACE/NAME or ID"
 _UNKNOWN_CONTAINER = "neither a host nor a container is called {!r}: give a host, or an address, a DNS name or an ID"
-T = TypeVar("T")
 
 
 @cache
@@ -48,7 +46,7 @@ def _get_executor(*, for_root: bool) -> ThreadPoolExecutor:
     return ThreadPoolExecutor(_MAX_PROBES, "ping")
 
 
-async def _run_probe(call: Callable[[], T], for_root: bool) -> T:
+async def _run_probe[T](call: Callable[[], T], for_root: bool) -> T:
     return await asyncio.get_running_loop().run_in_executor(_get_executor(for_root=for_root), call)
 
 
@@ -170,7 +168,7 @@ async def _ping_node(
     try:
         rows, _ = await monitor.query(target, "probe", {"nonce": nonce.hex()}, timeout=TIMING.reflect + 3)
         arrived = {int(path): int(count) for path, count in rows or ()}
-    except (TimeoutError, ValueError, TypeError, OverflowError):
+    except TimeoutError, ValueError, TypeError, OverflowError:
         arrived = {}
     active_path = monitor.find_active_path(route[1])
     works = True

@@ -52,7 +52,7 @@ class PolicyPoller:
             return []
         try:
             return list(await query_npc({"ask": "drops"}))[-_MAX_DROPS:]
-        except (OSError, ValueError, KeyError, TypeError):
+        except OSError, ValueError, KeyError, TypeError:
             return []
 
     async def read_flows(self, arguments: Mapping[str, Any]) -> Any:

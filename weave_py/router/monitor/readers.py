@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
 
 from mesh.base.rate_limit import TokenBucket
@@ -13,7 +13,6 @@ from weave_py.shared.http.messages import ClientSource
 
 # Identical HTTP requests share the result of a query for this long.
 _QUERY_CACHE_S = 1.0
-T = TypeVar("T")
 
 
 class ReaderLimits:
@@ -39,7 +38,9 @@ class ReaderLimits:
                 bucket.charge(loop.time(), max(TIMING.query_interval, nodes * TIMING.query_interval_per_node))
             yield
 
-    async def run_query(self, source: ClientSource, key: Hashable, nodes: int, start: Callable[[], Awaitable[T]]) -> T:
+    async def run_query[T](
+        self, source: ClientSource, key: Hashable, nodes: int, start: Callable[[], Awaitable[T]]
+    ) -> T:
         """Run `start`, which queries this many nodes. Requests with the same key share its result for a moment."""
         shared: asyncio.Future[T] | None = self._recent.get(key)
         if shared is not None:

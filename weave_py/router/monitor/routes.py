@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 # The shortest and the longest time between two messages to the web UI, which takes a longer silence for a fault.
 _UI_UPDATE_S, _UI_KEEPALIVE_S = 0.5, 2.0
 # Returns the document of the route `/flows`.
-LIST_FLOWS: Hook[Callable[["MeshMonitor", Request], Awaitable[dict[str, Any]]]] = Hook("monitor")
+LIST_FLOWS: Hook[Callable[[MeshMonitor, Request], Awaitable[dict[str, Any]]]] = Hook("monitor")
 
 _STATIC = Path(__file__).with_name("static")
 _CONTENT_TYPES = {
@@ -59,7 +59,7 @@ _MAX_REFUSED_ROWS = 1000
 _DROP_COLUMNS = ("time", "sourceName", "source", "destinationName", "destination", "protocol", "direction", "policies")
 
 
-def add_routes(routes: HttpRoutes, monitor: "MeshMonitor", *, read_only: bool) -> None:
+def add_routes(routes: HttpRoutes, monitor: MeshMonitor, *, read_only: bool) -> None:
     """Add the routes to one listener."""
     routes.add("GET", "/status/mesh", partial(_show_mesh, monitor))
     routes.add("GET", "/status/mesh/{one}/{other}", partial(_show_path, monitor))
@@ -80,13 +80,13 @@ def add_routes(routes: HttpRoutes, monitor: "MeshMonitor", *, read_only: bool) -
         routes.add("POST", "/ping/{namespace}/{pod}", partial(_ping_target, monitor), changes=False)
 
 
-def _choose_wording(monitor: "MeshMonitor", request: Request) -> Wording:
+def _choose_wording(monitor: MeshMonitor, request: Request) -> Wording:
     if not request.flag("terminal"):
         return FOR_SCRIPTS
     return FOR_KUBERNETES if monitor.on_kubernetes else FOR_HOSTS
 
 
-async def _show_mesh(monitor: "MeshMonitor", request: Request) -> Response:
+async def _show_mesh(monitor: MeshMonitor, request: Request) -> Response:
     from weave_py.router.monitor import diagnosis, text
 
     def render() -> Response:
@@ -103,7 +103,7 @@ async def _show_mesh(monitor: "MeshMonitor", request: Request) -> Response:
     return await request.client.run_in_thread(render)
 
 
-async def _show_path(monitor: "MeshMonitor", request: Request) -> Response:
+async def _show_path(monitor: MeshMonitor, request: Request) -> Response:
     from weave_py.router.monitor import paths
 
     nodes = monitor.list_nodes()
@@ -114,7 +114,7 @@ async def _show_path(monitor: "MeshMonitor", request: Request) -> Response:
     return Response(paths.describe_route(nodes, route, other))
 
 
-async def _stream_mesh(monitor: "MeshMonitor", request: Request) -> Response:
+async def _stream_mesh(monitor: MeshMonitor, request: Request) -> Response:
     source, streams = request.client.source, monitor.readers.streams
     if not source.is_root and streams[source] >= MAX_STREAMS_PER_SOURCE:
         raise HttpError(503, f"{streams[source]} pages of this client follow the mesh already: close one", "pages")
@@ -128,7 +128,7 @@ async def _stream_mesh(monitor: "MeshMonitor", request: Request) -> Response:
     return Response(kind="text/event-stream", headers=headers, stream=events, finished=finished)
 
 
-async def _show_past(monitor: "MeshMonitor", request: Request) -> Response:
+async def _show_past(monitor: MeshMonitor, request: Request) -> Response:
     """The mesh at the time `at`, as the first message of the stream would have had it; null if it was not recorded."""
     from weave_py.router.monitor.live import UpdateFeed
 
@@ -141,7 +141,7 @@ async def _show_past(monitor: "MeshMonitor", request: Request) -> Response:
     return await request.client.run_in_thread(render)
 
 
-def _find_past(monitor: "MeshMonitor", request: Request) -> "PastMesh | None":
+def _find_past(monitor: MeshMonitor, request: Request) -> PastMesh | None:
     """The record of the time `at`; None if the request is for the present."""
     if (texts := request.query().get("at")) is None:
         return None
@@ -150,7 +150,7 @@ def _find_past(monitor: "MeshMonitor", request: Request) -> "PastMesh | None":
     return past
 
 
-async def _list_events(monitor: "MeshMonitor", request: Request) -> Response:
+async def _list_events(monitor: MeshMonitor, request: Request) -> Response:
     from weave_py.router.monitor import journal
 
     query, nodes = request.query(), monitor.list_nodes()
@@ -173,13 +173,13 @@ async def _list_events(monitor: "MeshMonitor", request: Request) -> Response:
     return await request.client.run_in_thread(render)
 
 
-async def _list_flows(monitor: "MeshMonitor", request: Request) -> Response:
+async def _list_flows(monitor: MeshMonitor, request: Request) -> Response:
     [list_flows] = LIST_FLOWS.load()
     document = await list_flows(monitor, request)
     return await request.client.run_in_thread(partial(_json_response, document, request))
 
 
-async def _ping_target(monitor: "MeshMonitor", request: Request) -> Response:
+async def _ping_target(monitor: MeshMonitor, request: Request) -> Response:
     from weave_py.router.monitor import paths, ping
 
     source, target = request.client.source, "/".join(request.path_variables.values())
@@ -192,7 +192,7 @@ async def _ping_target(monitor: "MeshMonitor", request: Request) -> Response:
     return _json_response({"Works": works, "Said": output}) if _wants_json(request) else Response(output)
 
 
-async def _search_mesh(monitor: "MeshMonitor", request: Request) -> Response:
+async def _search_mesh(monitor: MeshMonitor, request: Request) -> Response:
     from weave_py.router.monitor import search
 
     def render() -> Response:
@@ -217,7 +217,7 @@ async def _search_mesh(monitor: "MeshMonitor", request: Request) -> Response:
     return await request.client.run_in_thread(render)
 
 
-async def _list_pods(monitor: "MeshMonitor", request: Request) -> Response:
+async def _list_pods(monitor: MeshMonitor, request: Request) -> Response:
     from weave_py.router.monitor import search
 
     def render() -> Response:
@@ -230,11 +230,11 @@ async def _list_pods(monitor: "MeshMonitor", request: Request) -> Response:
     return await request.client.run_in_thread(render)
 
 
-async def _list_clusters(monitor: "MeshMonitor", request: Request) -> Response:
+async def _list_clusters(monitor: MeshMonitor, request: Request) -> Response:
     return _json_response(monitor.report_cluster_set(), request)
 
 
-async def _list_refused(monitor: "MeshMonitor", request: Request) -> Response:
+async def _list_refused(monitor: MeshMonitor, request: Request) -> Response:
     from weave_py.router.monitor import journal, wire
 
     def render() -> Response:
@@ -253,7 +253,7 @@ async def _list_refused(monitor: "MeshMonitor", request: Request) -> Response:
     return await request.client.run_in_thread(render)
 
 
-def _find_node(nodes: "Mapping[PeerName, NamedNode]", name_or_nickname: str) -> PeerName:
+def _find_node(nodes: Mapping[PeerName, NamedNode], name_or_nickname: str) -> PeerName:
     from weave_py.router.monitor import paths
 
     try:
@@ -307,7 +307,7 @@ def _read_file(name: str, zipped: bool) -> bytes:
     return zlib.compress(content, wbits=_GZIP_WINDOW) if zipped else content
 
 
-async def _compress_stream(chunks: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
+async def _compress_stream(chunks: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
     """Compress with gzip chunk by chunk, so that each reaches the client at once."""
     compressor = zlib.compressobj(wbits=_GZIP_WINDOW)
     async with contextlib.aclosing(chunks):
@@ -315,7 +315,7 @@ async def _compress_stream(chunks: AsyncGenerator[bytes, None]) -> AsyncGenerato
             yield compressor.compress(chunk) + compressor.flush(zlib.Z_SYNC_FLUSH)
 
 
-async def _generate_events(monitor: "MeshMonitor", client: Client) -> AsyncGenerator[bytes, None]:
+async def _generate_events(monitor: MeshMonitor, client: Client) -> AsyncGenerator[bytes]:
     """Server-sent events: the whole mesh, then its changes. When the stream ends, the browser reconnects."""
     from weave_py.router.monitor.live import UpdateFeed
 

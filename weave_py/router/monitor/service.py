@@ -353,7 +353,7 @@ class MeshMonitor:
         nickname = self._service.topology.nickname(peer)
         return nickname or self._nicknames.get(peer) or self.collector.owners.get(peer, "")
 
-    def list_dns_records(self) -> "list[DnsRecord]":
+    def list_dns_records(self) -> list[DnsRecord]:
         """The DNS records of the whole mesh, as this node knows them."""
         dns = self._sources.names
         entries = () if dns is None else dns.entries(removed=False)
@@ -447,7 +447,7 @@ class MeshMonitor:
         try:
             answer = await self.handlers[query.kind](query.arguments)
             self._send_message(sender, wire.Reply(query.number, self._clock(), wire.fit_answer(answer)))
-        except (KeyError, ValueError, TypeError, OverflowError, RecursionError):
+        except KeyError, ValueError, TypeError, OverflowError, RecursionError:
             pass  # The query is invalid, or of a later release.
         except Exception:
             self._log.exception("unexpected error while answering a peer's query")

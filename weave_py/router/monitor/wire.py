@@ -160,7 +160,7 @@ def decode(message: bytes) -> Message | None:
     """Decode and validate a peer's message. Returns None if it is malformed or of an unknown kind."""
     try:
         return _read_message(json.loads(_decompress_body(message), parse_constant=_reject_constant))
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+    except ValueError, KeyError, TypeError, AttributeError, RecursionError:
         return None
 
 

@@ -107,7 +107,7 @@ def _is_resolved(name: str) -> bool:
     try:
         # The final dot keeps the name from being tried in the search domains.
         return bool(socket.getaddrinfo(f"{name}.", None))
-    except (socket.gaierror, UnicodeError):
+    except socket.gaierror, UnicodeError:
         return False
 
 

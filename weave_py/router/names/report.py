@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from dns.service import DnsMetrics
 
 
-def list_dns_families(statistics: "DnsMetrics") -> Iterator[MetricFamily]:
+def list_dns_families(statistics: DnsMetrics) -> Iterator[MetricFamily]:
     """The metrics of DNS: registered names, the server's counters, and the latency of upstream servers."""
     yield gauge("weave_dns_entries", "Number of DNS entries.", statistics.own)
     yield counter("weave_dns_events", "DNS queries, by result.", statistics.counts, "event")

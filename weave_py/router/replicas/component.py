@@ -72,7 +72,7 @@ class UnreadyTable(BindingTable):
 class Replicas(Component):
     """The unready addresses of the mesh, and the liveness of the hosts whose replicas are being looked up."""
 
-    _replica: "Replica[Macs]"
+    _replica: Replica[Macs]
 
     def __init__(
         self, dns: NameService, router: Router, bindings: Bindings, records: Records, store: Store, log: logging.Logger

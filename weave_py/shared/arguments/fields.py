@@ -8,11 +8,9 @@ value is parsed when it is first read, so the flags of a feature that is off nee
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any, Generic, Self, TypeVar, overload
+from typing import Any, Self, overload
 
 from weave_py.shared.arguments.parser import Option, UsageError
-
-T = TypeVar("T")
 
 
 class InvalidValueError(UsageError):
@@ -22,7 +20,7 @@ class InvalidValueError(UsageError):
 class RefusedValueError(InvalidValueError):
     """A value is not of the kind that its flag expects."""
 
-    def __init__(self, flag: "Flag[Any]", expected: str, text: str) -> None:
+    def __init__(self, flag: Flag[Any], expected: str, text: str) -> None:
         self.flag, self.text = flag, text
         self.reason = f"expected {expected}, got {text!r}"
         super().__init__(f"{flag.name}: {self.reason}")
@@ -32,7 +30,7 @@ class ExpectedError(Exception):
     """A flag's parser refuses a value. The text states what it expected; the flag adds its name and the value."""
 
 
-class Flag(Option, Generic[T]):
+class Flag[T](Option):
     """A field of a `FlagSet`. `default` is parsed like a given value; `default_text` replaces it in the help.
 
     `launch_default` is the default of `weave launch` where it differs. `variable` is an environment variable with the
@@ -64,8 +62,8 @@ class Flag(Option, Generic[T]):
     @overload
     def __get__(self, flags: None, owner: type) -> Self: ...
     @overload
-    def __get__(self, flags: "FlagSet", owner: type) -> T: ...
-    def __get__(self, flags: "FlagSet | None", owner: type) -> Self | T:
+    def __get__(self, flags: FlagSet, owner: type) -> T: ...
+    def __get__(self, flags: FlagSet | None, owner: type) -> Self | T:
         if flags is None:
             return self
         value = self.parse_value(flags.texts.get(self, str(self.default)))

@@ -7,13 +7,6 @@ no value is a switch. `Syntax` lists how the programs differ, which scripts and 
 from collections.abc import Container, Iterable, Iterator, Sequence
 from enum import Enum
 
-# `weave status` imports this module, and importing `typing` would add a tenth to its run time.
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import TypeVar
-
-    OptionT = TypeVar("OptionT", bound="Option")
-
 
 class UsageError(Exception):
     """The command line is invalid. The text is one line."""
@@ -55,9 +48,9 @@ class Option:
         return f"{self.name} <{self.value}>" if self.value else self.name
 
 
-def scan_arguments(
-    arguments: Iterable[str], options: "Iterable[OptionT]", syntax: Syntax
-) -> "Iterator[tuple[OptionT | Other, str]]":
+def scan_arguments[OptionT: Option](
+    arguments: Iterable[str], options: Iterable[OptionT], syntax: Syntax
+) -> Iterator[tuple[OptionT | Other, str]]:
     """Yield each option with its value ("true" for a bare switch), and each other argument as it was typed.
 
     Raises MissingValueError.

@@ -24,5 +24,5 @@ def hide_argument(secret: str) -> bool:
                 address += len(argument) + 1
         arguments = Path("/proc/self/cmdline").read_bytes().split(b"\0")
         return not any(argument == secret_bytes or argument.endswith(b"=" + secret_bytes) for argument in arguments)
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return False

@@ -51,7 +51,7 @@ class Settings(Flags):
 
     # None while the feature is off. `dns_address` is also None if it was not given.
     docker: DockerSettings | None = None
-    names: "NameSettings | None" = None
+    names: NameSettings | None = None
     dns_address: tuple[str, int] | None = None
     # The public key that must have certified every peer, once `--key-file` has been read.
     required_authority = b""

@@ -197,7 +197,7 @@ def _explain_not_found(method: str, path: str, body: str) -> str:
     return f"the router does not serve {method} {path.partition('?')[0]}: {reasons}"
 
 
-def fetch_report(timeout: float = TIMING.request_timeout) -> "Report":
+def fetch_report(timeout: float = TIMING.request_timeout) -> Report:
     """The router's report. Raises CliError."""
     import json
 

@@ -23,7 +23,7 @@ def fetch_hosts() -> list[Host]:
     return list(document["Nodes"])
 
 
-def print_hosts(hosts: Sequence[Host], report: "Report") -> None:
+def print_hosts(hosts: Sequence[Host], report: Report) -> None:
     paths = {path["Peer"]: _describe_path(path) for path in report["Router"].get("Paths") or ()}
     paths |= {host["Name"]: host["PeerState"] for host in hosts if host["PeerState"] != "connected"}
     paths[report["Router"]["Name"]] = "this host"
@@ -34,5 +34,5 @@ def print_hosts(hosts: Sequence[Host], report: "Report") -> None:
     print_table(("HOST", "ADDRESS", "PATH", "PEER NAME"), sorted(rows))
 
 
-def _describe_path(path: "PathReport") -> str:
+def _describe_path(path: PathReport) -> str:
     return f"relayed via {path['Via']}" if path["Kind"] == "relayed" else _PATHS.get(path["Kind"], "none")

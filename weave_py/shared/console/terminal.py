@@ -52,7 +52,7 @@ def print_table(headings: Row, rows: Iterable[Row]) -> None:
     Console(file=sys.stdout, highlight=False).print(table)
 
 
-def print_status_table(subcommand: str, report: "Report", text: str) -> bool:
+def print_status_table(subcommand: str, report: Report, text: str) -> bool:
     """Print a part of the status as a table. Returns False if it has no rows; if `text` is empty, a hint shows why."""
     if subcommand in _TABLES:
         headings, list_rows = _TABLES[subcommand]
@@ -64,7 +64,7 @@ def print_status_table(subcommand: str, report: "Report", text: str) -> bool:
     return False
 
 
-def _list_connections(report: "Report") -> Iterable[Row]:
+def _list_connections(report: Report) -> Iterable[Row]:
     from weave_py.shared.runtime.status_text import describe_relay, explain_connection
 
     for connection in report["Router"]["Connections"] or ():
@@ -102,28 +102,28 @@ def _format_value(value: object) -> str:
     return {True: "yes", False: "no"}[value] if isinstance(value, bool) else str(value)
 
 
-def _list_dns_records(report: "Report") -> Iterable[Row]:
+def _list_dns_records(report: Report) -> Iterable[Row]:
     dns = report.get("DNS")
     for entry in sorted((dns and dns["Entries"]) or (), key=lambda entry: entry["Hostname"].lower()):
         if not entry["Tombstone"]:
             yield entry["Hostname"].removesuffix("."), entry["Address"], entry["ContainerID"][:12], entry["Origin"]
 
 
-def _explain_no_connections(report: "Report") -> str:
+def _explain_no_connections(report: Report) -> str:
     targets = report["Router"]["Targets"]
     return f"no connections yet to {', '.join(targets)}" if targets else f"no connections: {_NO_TARGETS}"
 
 
-def _explain_no_records(report: "Report") -> str:
+def _explain_no_records(report: Report) -> str:
     return "no DNS records are registered" if report.get("DNS") else "DNS is off: the router was started with --no-dns"
 
 
 _NO_TARGETS = "no peers were given; 'weave connect <peer>' adds one"
-_TABLES: Mapping[str, tuple[Row, Callable[["Report"], Iterable[Row]]]] = {
+_TABLES: Mapping[str, tuple[Row, Callable[[Report], Iterable[Row]]]] = {
     "connections": (("", "ADDRESS", "STATE", "PEER OR ERROR", "DETAILS"), _list_connections),
     "dns": (("NAME", "ADDRESS", "CONTAINER", "REGISTERED BY"), _list_dns_records),
 }
-_EMPTY_HINTS: Mapping[str, Callable[["Report"], str]] = {
+_EMPTY_HINTS: Mapping[str, Callable[[Report], str]] = {
     "connections": _explain_no_connections,
     "targets": lambda report: _NO_TARGETS,
     "dns": _explain_no_records,

@@ -11,13 +11,11 @@ import time
 from collections.abc import Callable, Coroutine, Generator
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 from linux.netlink import sock_diag as socket_owner
 from weave_py.shared.http.messages import ClientClass, ClientSource
 from weave_py.shared.http.request_policy import RequestPolicy, identify_remote_source
-
-T = TypeVar("T")
 
 
 def identify_source(transport: asyncio.BaseTransport) -> ClientSource:
@@ -85,7 +83,7 @@ class CpuAccount:
         while delay := self._policy.throttle_delay(self.source, self._loop.time()):
             await asyncio.sleep(max(delay, 0.001))
 
-    async def run_in_thread(self, compute: Callable[[], T]) -> T:
+    async def run_in_thread[T](self, compute: Callable[[], T]) -> T:
         def run_metered() -> T:
             started = time.thread_time()
             try:
@@ -117,7 +115,7 @@ class MeteredCoroutine(Coroutine[Any, Any, None]):
     def close(self) -> None:
         self._coroutine.close()
 
-    def __await__(self) -> Generator[Any, Any, None]:
+    def __await__(self) -> Generator[Any, Any]:
         raise TypeError("only a task can run this coroutine")
 
     def _run_step(self, resume: Callable[..., Any], *arguments: Any) -> Any:

@@ -56,7 +56,7 @@ async def listen(server: HttpServer, address: str) -> None:
     """Listen on `host:port` or on a unix socket's path. Raises OSError, and ValueError for an invalid address."""
     loop = asyncio.get_running_loop()
     if address.startswith("/"):
-        # `create_unix_server` is avoided because, from Python 3.13 on, it removes the file when it closes.
+        # `create_unix_server` is avoided because it removes the file when it closes.
         server.add_listener(await loop.create_server(server, sock=open_unix_listener(address), backlog=_BACKLOG))
         return
     host, port = split_address(address)

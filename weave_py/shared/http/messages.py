@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from http import HTTPStatus
 from types import MappingProxyType
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 from urllib.parse import parse_qsl, unquote
 
 JSON = "application/json"
@@ -28,7 +28,6 @@ _TOO_MANY_FIELDS = f"a form has {_MAX_FIELDS} fields at most"
 _BOUNDARY = r'(?i);\s*boundary="?([^\s";]{1,70})'
 _FIELD = rb'(?im)^content-disposition:[ \t]*form-data;[ \t]*name=("[^"\n]*"|[^\s";]*)[ \t]*(;.*)?$'
 _NO_HEADERS: Mapping[str, str] = MappingProxyType({})
-T = TypeVar("T")
 
 
 class HttpError(Exception):
@@ -68,7 +67,7 @@ class Client(Protocol):
     @property
     def source(self) -> ClientSource: ...
 
-    async def run_in_thread(self, compute: Callable[[], T]) -> T:
+    async def run_in_thread[T](self, compute: Callable[[], T]) -> T:
         """Run a long computation outside of the event loop, and charge the source for it."""
 
 
@@ -160,7 +159,7 @@ class Response(NamedTuple):
     kind: str = _TEXT  # the media type
     headers: Mapping[str, str] = _NO_HEADERS
     # Sent after the body, chunk by chunk, until it ends or the client closes the connection.
-    stream: AsyncGenerator[bytes, None] | None = None
+    stream: AsyncGenerator[bytes] | None = None
     finished: Callable[[], None] = lambda: None  # called when the response has been sent or abandoned
 
     def encode(self, *, version: str, keep: bool, bodiless: bool) -> bytes:
@@ -216,7 +215,7 @@ class HttpRoutes:
         route = HttpRoute(handler, method not in _READ_METHODS if changes is None else changes, root_only, endless)
         self._paths.setdefault(tuple(path.split("/")[1:]), {})[method] = route
 
-    def select_read_only(self) -> "HttpRoutes":
+    def select_read_only(self) -> HttpRoutes:
         """Return a table with only the GET routes that change nothing."""
         selected = HttpRoutes()
         for path, methods in self._paths.items():

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from ipaddress import IPv6Address, ip_address
 from itertools import chain
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 from mesh.base.rate_limit import TokenBucket, source_of
 from mesh.base.text import sanitise_text
@@ -33,10 +33,9 @@ _REASONS = ("bad-requests", "connections", "delayed", "foreign-host", "foreign-p
 PAUSE_FACTOR = 3
 # The burst of the token bucket, in seconds, so that occasional requests never wait.
 _BURST_S = 0.1
-T = TypeVar("T")
 
 
-class ConnectionLimiter(Generic[T]):
+class ConnectionLimiter[T]:
     """Limits the number of open connections, in total and per source, and the bytes in their buffers.
 
     Beyond a limit, the source that has the most loses a connection: the one that has been idle longest, or else its
@@ -112,7 +111,7 @@ def identify_remote_source(address: str) -> ClientSource | None:
     return None if ip.is_loopback else ClientSource(ClientClass.REMOTE, source_of(str(ip)))
 
 
-class RequestPolicy(Generic[T]):
+class RequestPolicy[T]:
     """The limits and permissions that all listeners of a process share.
 
     `names`: the host names that requests may use, in addition to IP addresses. `root_only`: only root may change
@@ -160,7 +159,7 @@ class RequestPolicy(Generic[T]):
         self._buckets[source] = bucket
         bucket.charge(now - took, took * (1 + PAUSE_FACTOR) * len(self._buckets))
 
-    def report(self) -> "HttpReport":
+    def report(self) -> HttpReport:
         """The report's section `HTTP`."""
         return {
             "Connections": sum(map(len, self._limiters.values())),

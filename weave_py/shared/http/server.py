@@ -47,7 +47,7 @@ TIMING = Timing()
 class HttpConnection(asyncio.Protocol):
     """One client's connection. `endless` is set while its current request may block indefinitely."""
 
-    def __init__(self, server: "HttpServer") -> None:
+    def __init__(self, server: HttpServer) -> None:
         self._server = server
         self._parser = RequestParser(_MAX_HEAD_BYTES, _MAX_BODY_BYTES)
         self.task: asyncio.Task[None] | None = None
@@ -177,7 +177,7 @@ class HttpConnection(asyncio.Protocol):
         finally:
             response.finished()
 
-    async def _write_stream(self, chunks: AsyncGenerator[bytes, None]) -> None:
+    async def _write_stream(self, chunks: AsyncGenerator[bytes]) -> None:
         """Send a stream as fast as the client reads it. The connection counts as idle."""
         self.streaming = self.endless = True
         async with contextlib.aclosing(chunks):
@@ -224,7 +224,7 @@ class HttpConnection(asyncio.Protocol):
             self._reading = reading
             (self.transport.resume_reading if reading else self.transport.pause_reading)()
 
-    def _evict_connection(self, victim: "HttpConnection | None") -> None:
+    def _evict_connection(self, victim: HttpConnection | None) -> None:
         if victim is not None:
             self._server.policy.counts["connections"] += 1
             victim.transport.abort()

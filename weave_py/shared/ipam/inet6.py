@@ -126,7 +126,7 @@ class Families(NamedTuple):
         return f"{self.prefix or '-'} {','.join(map(str, self.order))}"
 
     @classmethod
-    def parse(cls, text: str) -> "Families":
+    def parse(cls, text: str) -> Families:
         """Parse the result of `str`."""
         prefix, _, order = text.strip().partition(" ")
         return cls(None if prefix == "-" else IPv6Network(prefix), tuple(map(int, order.split(","))))
@@ -143,7 +143,7 @@ class FamilyConfig(NamedTuple):
     order: tuple[int, ...] = (4,)
 
     @classmethod
-    def parse(cls, range6: str, order: str) -> "FamilyConfig":
+    def parse(cls, range6: str, order: str) -> FamilyConfig:
         """Parse the values of `--ipalloc-range6` and `--ip-families`. Raises IpamError."""
         text = order.replace(" ", "") or ("4,6" if range6 else "4")
         if text not in _ORDERS:

@@ -48,7 +48,7 @@ class Cidr(NamedTuple):
         return f"{self.addr}/{self.prefix_len}"
 
     @classmethod
-    def parse(cls, text: str) -> "Cidr":
+    def parse(cls, text: str) -> Cidr:
         """Parse `10.32.0.1/12`, of either family. Raises IpamError with the text of Weave Net 2.8."""
         address, slash, length = text.partition("/")
         try:
@@ -122,7 +122,7 @@ class BootstrapMode(NamedTuple):
     seeds: tuple[PeerName, ...] = ()
 
     @classmethod
-    def parse(cls, text: str) -> "BootstrapMode":
+    def parse(cls, text: str) -> BootstrapMode:
         """Parse the value of `--ipalloc-init`, which the settings have validated."""
         mode, _, parameter = text.partition("=")
         if mode == "observer":

@@ -22,7 +22,7 @@ class Range(NamedTuple):
     def size(self) -> int:
         return max(0, self.end - self.start)
 
-    def clip(self, other: "Range") -> "Range":
+    def clip(self, other: Range) -> Range:
         """The intersection of two ranges."""
         return Range(max(self.start, other.start), min(self.end, other.end))
 
@@ -52,7 +52,7 @@ class Subnet(NamedTuple):
     prefix_len: int
 
     @classmethod
-    def parse(cls, text: str) -> "Subnet":
+    def parse(cls, text: str) -> Subnet:
         """Parse `10.32.0.0/12`. Raises IpamError with the texts of Weave Net 2.8."""
         cidr = Cidr.parse(text)
         subnet = cls(cidr.addr, cidr.prefix_len)
@@ -95,7 +95,7 @@ class Subnet(NamedTuple):
     def contains(self, address: Address) -> bool:
         return address.version == self.first.version and self.range.contains(int(address))
 
-    def overlaps(self, other: "Subnet") -> bool:
+    def overlaps(self, other: Subnet) -> bool:
         return self.first.version == other.first.version and self.range.clip(other.range).size > 0
 
 
@@ -111,7 +111,7 @@ class RangeSet:
             self.add(span)
 
     def __iter__(self) -> Iterator[Range]:
-        return map(Range, self._starts, self._ends)
+        return map(Range, self._starts, self._ends, strict=True)
 
     def __bool__(self) -> bool:
         return bool(self._starts)
@@ -165,12 +165,12 @@ class RangeSet:
     def count(self, bounds: Range) -> int:
         return sum(run.size for run in self.within(bounds))
 
-    def minus(self, others: "Iterable[Range]") -> "RangeSet":
+    def minus(self, others: Iterable[Range]) -> RangeSet:
         difference = RangeSet()
         difference._starts, difference._ends = self._starts[:], self._ends[:]
         for span in others:
             difference.discard(span)
         return difference
 
-    def intersection(self, others: "RangeSet") -> "RangeSet":
+    def intersection(self, others: RangeSet) -> RangeSet:
         return RangeSet(part for span in others for part in self.within(span))

@@ -32,7 +32,7 @@ class TokenEntry(NamedTuple):
     version: int = 0  # has 32 bits, and saturates at its maximum
     free: int = 0
 
-    def changed(self, *, peer: PeerName | None = None, free: int | None = None, by: int = 1) -> "TokenEntry":
+    def changed(self, *, peer: PeerName | None = None, free: int | None = None, by: int = 1) -> TokenEntry:
         """A copy with a higher version and these changes."""
         return TokenEntry(
             self.token,
@@ -143,7 +143,7 @@ class Ring(NamedTuple):
 
     # --- changes: each returns a new ring ---
 
-    def seeded(self, peers: Iterable[PeerName]) -> "Ring":
+    def seeded(self, peers: Iterable[PeerName]) -> Ring:
         """The first ring, which divides the range among the peers by repeated halving, in the order of their names."""
         seeds = tuple(sorted(set(peers)))
         entries: list[TokenEntry] = []
@@ -161,7 +161,7 @@ class Ring(NamedTuple):
         split(self.universe.start, self.universe.end, seeds)
         return self._replace(entries=tuple(entries), seeds=seeds)
 
-    def granted(self, given: Range, peer: PeerName, ourself: PeerName) -> "Ring":
+    def granted(self, given: Range, peer: PeerName, ourself: PeerName) -> Ring:
         """The ring after a range of ours is granted to a peer. Raises ValueError if part of the range is not ours."""
         if not given.size or any(entry.peer != ourself for entry, span in self.iter_ranges() if span.clip(given).size):
             raise ValueError(f"{given} is not all ours to give")
@@ -185,7 +185,7 @@ class Ring(NamedTuple):
                 )
         return self._replace(entries=tuple(sorted(entries.values())))
 
-    def reporting(self, ourself: PeerName, count: Callable[[Range], int]) -> "Ring":
+    def reporting(self, ourself: PeerName, count: Callable[[Range], int]) -> Ring:
         """The ring with our current free counts; the same object if they have not changed."""
         entries = list(self.entries)
         for index, entry in enumerate(entries):
@@ -195,12 +195,12 @@ class Ring(NamedTuple):
                     entries[index] = entry.changed(free=free)
         return self if entries == list(self.entries) else self._replace(entries=tuple(entries))
 
-    def transferred(self, source: PeerName, heir: PeerName) -> "Ring":
+    def transferred(self, source: PeerName, heir: PeerName) -> Ring:
         """The ring after a takeover or handover of everything that one peer owned."""
         entries = (e.changed(peer=heir, by=_TRANSFER_VERSIONS) if e.peer == source else e for e in self.entries)
         return self._replace(entries=tuple(entries))
 
-    def clamped(self) -> "Ring":
+    def clamped(self) -> Ring:
         """The ring with each free count limited to its entry's size, since a count may date from before a split."""
         if all(entry.free <= self.length(index) for index, entry in enumerate(self.entries)):
             return self

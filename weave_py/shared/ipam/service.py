@@ -436,7 +436,7 @@ class Ipam:
         """Explain in one line why there is no ring yet."""
         return self.commit_error or status.explain_missing_ring(self._allocator)
 
-    def report(self) -> "IpamReport":
+    def report(self) -> IpamReport:
         """The report's `IPAM` object."""
         return status.build_report(self._allocator, self.default_subnet)
 

@@ -24,7 +24,7 @@ _PLENTIFUL_ADDRESSES, _PLENTIFUL_SHARE = 4096, 0.25
 _NAMED_OWNERS = 3
 
 
-def build_report(allocator: Allocator, default_subnet: Subnet) -> "IpamReport":
+def build_report(allocator: Allocator, default_subnet: Subnet) -> IpamReport:
     """The report's `IPAM` object."""
     ledger = allocator.ledger
     entries: list[RingEntry] = [

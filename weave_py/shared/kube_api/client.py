@@ -178,7 +178,7 @@ class KubeClient:
 
     async def stream(
         self, resource: Resource, namespace: str, query: Mapping[str, str], *, limit: float
-    ) -> AsyncGenerator[Sequence[bytes], None]:
+    ) -> AsyncGenerator[Sequence[bytes]]:
         """Yield batches of lines until the server ends the stream. Raises KubeError after `limit` seconds.
 
         Close the iterator (`contextlib.aclosing`), or the connection stays open until it is garbage-collected.

@@ -45,13 +45,12 @@ def in_cluster_config(environ: Mapping[str, str] = os.environ, directory: Path =
 
 
 def _create_tls_context(ca_bundle: str) -> ssl.SSLContext:
-    """Create a TLS context that trusts these CAs as Go's clients do, regardless of this Python's defaults.
+    """Create a TLS context that trusts these CAs as Go's clients do.
 
-    Python 3.13 rejects a CA without a key identifier or key usage, which many clusters have. Older versions reject an
-    intermediate CA without its root.
+    Python's default rejects a CA without a key identifier or key usage, which many clusters have.
     """
     context = ssl.create_default_context(cadata=ca_bundle)
-    context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return context
 
 

@@ -114,7 +114,7 @@ class Informer(Reflector):
         """The seconds since the API server last sent anything for this resource."""
         return self._clock() - self._last_message_at
 
-    async def run(self, client: "KubeClient", on_change: Callable[[Change], Awaitable[None] | None]) -> None:
+    async def run(self, client: KubeClient, on_change: Callable[[Change], Awaitable[None] | None]) -> None:
         """Run until cancelled, or until `on_change` raises. If that is asynchronous, the next change waits for it."""
         # With generators, a KubeError of `on_change` cannot pass for a failure of the watch.
         changes = self._discover_and_watch(client) if self._optional else self._list_and_watch(client)
@@ -141,7 +141,7 @@ class Informer(Reflector):
         """Report that an optional resource is forbidden, or that its discovery failed. It is tried again."""
         self._notices.replace(str(error))
 
-    async def _discover_and_watch(self, client: "KubeClient") -> AsyncGenerator[Change, None]:
+    async def _discover_and_watch(self, client: KubeClient) -> AsyncGenerator[Change]:
         while True:
             pause = _DISCOVERY_INTERVAL_S
             try:
@@ -164,7 +164,7 @@ class Informer(Reflector):
                 self.restart_list()
             await self._sleep(pause)
 
-    async def _list_and_watch(self, client: "KubeClient") -> AsyncGenerator[Event, None]:
+    async def _list_and_watch(self, client: KubeClient) -> AsyncGenerator[Event]:
         while True:
             try:
                 match self.next_action():
@@ -193,7 +193,7 @@ class Informer(Reflector):
                 level = logging.WARNING if self.failures == 1 else logging.DEBUG
                 self._log.log(level, "[kube] watching %s: %s", self._resource.plural, error)
 
-    async def _run_watch(self, client: "KubeClient", request: WatchRequest) -> AsyncGenerator[Event, None]:
+    async def _run_watch(self, client: KubeClient, request: WatchRequest) -> AsyncGenerator[Event]:
         """Yield the events of one watch request."""
         batches = client.stream(self._resource, self._namespace, self._query | request.query, limit=request.limit)
         async with contextlib.aclosing(batches):
@@ -208,7 +208,7 @@ class Informer(Reflector):
                         yield event
         self.on_watch_closed(self._clock())
 
-    async def _read_batch(self, batches: AsyncGenerator[Sequence[bytes], None]) -> Sequence[bytes] | None:
+    async def _read_batch(self, batches: AsyncGenerator[Sequence[bytes]]) -> Sequence[bytes] | None:
         """Return the next batch of lines, or None at the end. Raises TransportError after too long a silence."""
         try:
             async with asyncio.timeout(self.idle_timeout) as timeout:
@@ -221,7 +221,7 @@ class Informer(Reflector):
             self._pending_read = None
 
 
-async def _discover_version(client: "KubeClient", resource: Resource) -> str:
+async def _discover_version(client: KubeClient, resource: Resource) -> str:
     """The most preferred version of the group that has the resource; empty if none has. Raises KubeError."""
     try:
         group = await client.get_path(f"/apis/{resource.group}")

@@ -6,15 +6,12 @@ import itertools
 import logging
 from collections.abc import Awaitable, Callable
 from random import Random
-from typing import TypeVar
 
 from weave_py.shared.kube_api.errors import ApiConfigError, KubeError
 from weave_py.shared.kube_api.timing import retry_delay
 
-_T = TypeVar("_T")
 
-
-async def retry_request(request: Callable[[], Awaitable[_T]], task: str, timeout: float, log: logging.Logger) -> _T:
+async def retry_request[T](request: Callable[[], Awaitable[T]], task: str, timeout: float, log: logging.Logger) -> T:
     """Repeat a request with backoff for `timeout` seconds. Raises KubeError; a ConfigError at once.
 
     `task` completes the sentence "Failed to …".

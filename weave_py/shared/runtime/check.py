@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 class CheckedHost(NamedTuple):
     """The host to check."""
 
-    report: "Report | None" = None  # None if no router answers
+    report: Report | None = None  # None if no router answers
     bridge: str = "weave"
     port: int = 6783
     control: str = "127.0.0.1:6784"  # the HTTP API's `host:port` or socket
@@ -28,7 +28,7 @@ class CheckedHost(NamedTuple):
     verbose: bool = False
 
     @property
-    def sections(self) -> "Report":
+    def sections(self) -> Report:
         """The report, or an empty one if no router answers."""
         return self.report or {}
 

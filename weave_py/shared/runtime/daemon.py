@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from functools import partial
-from typing import TypeVar, cast
+from typing import cast
 
 from linux.background import BackgroundJob
 from mesh.base.names import PeerName
@@ -25,7 +25,6 @@ SECTION_ORDER = (
 )
 # While the kernel or the disk hangs, a report shows their last readings after this time.
 _READING_TIMEOUT_S = 2.0
-T = TypeVar("T")
 
 
 def _order_sections(parts: Iterable[Mapping[str, object]]) -> Report:
@@ -51,7 +50,7 @@ class Daemon:
             if type(component).prepare_report is not Component.prepare_report:
                 self._readings[component] = BackgroundJob(partial(self._prepare_part, component))
 
-    def get_component(self, kind: type[T]) -> T:
+    def get_component[T](self, kind: type[T]) -> T:
         """Return the component of an earlier feature, on which a later one builds."""
         (found,) = (component for component in self._components if isinstance(component, kind))
         return found
@@ -82,7 +81,7 @@ class Daemon:
             async with asyncio.timeout(TIMING.component_stop_timeout):
                 await component.stop()
 
-    def _collect_parts(self, step: str, read: Callable[[Component], T]) -> Iterator[T]:
+    def _collect_parts[T](self, step: str, read: Callable[[Component], T]) -> Iterator[T]:
         """Yield each component's part. One that raises is left out, so that the rest can report its failure."""
         for component in self._components:
             with self._supervisor.isolate_failure(step, component):

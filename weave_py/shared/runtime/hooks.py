@@ -3,9 +3,7 @@
 They stand apart from their callers, so that a feature's file for one command does not import the code of the others.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from weave_py.shared.features import Hook
 
@@ -17,7 +15,7 @@ if TYPE_CHECKING:
     from weave_py.shared.runtime.report_types import Report
 
 # For each path below /status, the functions that return its text and its JSON.
-StatusPages: TypeAlias = "dict[str, tuple[Callable[[Report], str], Callable[[Report], object]]]"
+type StatusPages = dict[str, tuple[Callable[[Report], str], Callable[[Report], object]]]
 
 # Returns the feature's part of `weave status`.
 FORMAT_OVERVIEW: Hook[Callable[[Report], str]] = Hook("report")

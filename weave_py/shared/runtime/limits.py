@@ -19,7 +19,7 @@ def raise_descriptor_limit() -> int:
         return _MAX_DESCRIPTORS if soft == resource.RLIM_INFINITY else soft
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (target, hard))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return soft
     return target
 

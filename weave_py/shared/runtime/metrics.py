@@ -34,7 +34,7 @@ class MetricFamily(NamedTuple):
 
 
 # Yields the metrics that a feature derives from the report.
-LIST_FAMILIES: "Hook[Callable[[Report], Iterable[MetricFamily]]]" = Hook("report")
+LIST_FAMILIES: Hook[Callable[[Report], Iterable[MetricFamily]]] = Hook("report")
 
 
 def gauge(name: str, help_text: str, values: _Values, *labels: str) -> MetricFamily:
@@ -53,7 +53,7 @@ def counter(name: str, help_text: str, values: _Values, *labels: str) -> MetricF
     return gauge(name, help_text, values, *labels)._replace(kind="counter")
 
 
-def list_families(report: "Report", contributed: Iterable[MetricFamily]) -> Iterator[MetricFamily]:
+def list_families(report: Report, contributed: Iterable[MetricFamily]) -> Iterator[MetricFamily]:
     """The metrics that are derived from the report, together with those that components have `contributed`."""
     router = report["Router"]
     yield _count_connections(router)
@@ -87,7 +87,7 @@ def list_families(report: "Report", contributed: Iterable[MetricFamily]) -> Iter
     yield from _list_health_gauges(report)
 
 
-def _count_connections(router: "RouterReport") -> MetricFamily:
+def _count_connections(router: RouterReport) -> MetricFamily:
     """Count the connections.
 
     As in Weave Net, each existing pair of state and type has both values of `encryption`, even if one is 0.
@@ -103,7 +103,7 @@ def _count_connections(router: "RouterReport") -> MetricFamily:
     return gauge("weave_connections", "Number of peer-to-peer connections.", dict(sorted(counts.items())), *labels)
 
 
-def _count_traffic(router: "RouterReport") -> Iterator[MetricFamily]:
+def _count_traffic(router: RouterReport) -> Iterator[MetricFamily]:
     """The bytes and packets of each connection, in each direction."""
     volume: Counter[tuple[str, ...]] = Counter()
     packets: Counter[tuple[str, ...]] = Counter()
@@ -121,7 +121,7 @@ def _count_traffic(router: "RouterReport") -> Iterator[MetricFamily]:
     yield counter("weave_connection_packets", "Datagrams of a connection.", packets, "peer", "direction")
 
 
-def _count_paths(router: "RouterReport") -> Iterator[MetricFamily]:
+def _count_paths(router: RouterReport) -> Iterator[MetricFamily]:
     """How peers are reached, the loss on links, and how often links were left."""
     paths = router.get("Paths") or ()
     kinds = Counter(path["Kind"] for path in paths)
@@ -137,12 +137,12 @@ def _count_paths(router: "RouterReport") -> Iterator[MetricFamily]:
     yield counter("weave_tcp_fallback_events", help_text, router.get("TCPFallback", {}), "event")
 
 
-def _name_cause(path: "PathReport") -> str:
+def _name_cause(path: PathReport) -> str:
     """A path's reason in one word: its text has addresses and times, which would multiply the time series."""
     return "nat" if path["AcrossNAT"] else "udp-blocked" if path["Connected"] else "no-connection"
 
 
-def _count_fastdp_events(fastdp: "FastdpReport") -> Iterator[MetricFamily]:
+def _count_fastdp_events(fastdp: FastdpReport) -> Iterator[MetricFamily]:
     """The counters of the eBPF programs, and the failovers between fastdp and sleeve."""
     events = {event: count for event, count in fastdp["Counts"].items() if event not in fastdp["Drops"]}
     yield counter("weave_fastdp_events", "Frames in the kernel, by event.", events, "event")
@@ -153,7 +153,7 @@ def _count_fastdp_events(fastdp: "FastdpReport") -> Iterator[MetricFamily]:
     yield counter("weave_fastdp_changes", "Changes of a link from fastdp to sleeve or back.", failovers, "peer")
 
 
-def _count_direct_routing(fastdp: "FastdpReport") -> Iterator[MetricFamily]:
+def _count_direct_routing(fastdp: FastdpReport) -> Iterator[MetricFamily]:
     links = fastdp.get("DirectRouting") or ()
     states = Counter(("yes" if link["InUse"] else "no", link["Reason"]) for link in links)
     help_text = "Links on fastdp, by whether they route directly, and by the reason why not."
@@ -165,7 +165,7 @@ def _count_direct_routing(fastdp: "FastdpReport") -> Iterator[MetricFamily]:
     yield counter("weave_direct_routing_fallbacks", "Returns to VXLAN after lost probes.", fallbacks, "peer")
 
 
-def _count_sleeve_events(router: "RouterReport") -> MetricFamily:
+def _count_sleeve_events(router: RouterReport) -> MetricFamily:
     events: Counter[str] = Counter()
     if sleeve := router.get("Sleeve"):
         events.update(sleeve.get("Counts", {}))
@@ -175,7 +175,7 @@ def _count_sleeve_events(router: "RouterReport") -> MetricFamily:
     return counter("weave_sleeve_events", help_text, events, "event")
 
 
-def _count_container_drops(report: "Report") -> MetricFamily:
+def _count_container_drops(report: Report) -> MetricFamily:
     """The dropped packets of containers: those sent to the mesh's ports, and those with a spoofed source address."""
     drops = Counter(report.get("Exposure", {}).get("Drops", {}))
     if filters := report.get("CNI", {}).get("Guards"):
@@ -185,7 +185,7 @@ def _count_container_drops(report: "Report") -> MetricFamily:
     return counter("weave_container_drops", help_text, drops, "reason")
 
 
-def _list_health_gauges(report: "Report") -> Iterator[MetricFamily]:
+def _list_health_gauges(report: Report) -> Iterator[MetricFamily]:
     """The peers whose state has not converged with ours, the doctor's findings, and the loss of stored state."""
     if agreement := report.get("Agreement"):
         differences = (difference for peer in agreement["Peers"] for difference in peer["Differs"])

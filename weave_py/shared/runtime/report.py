@@ -28,7 +28,7 @@ class VersionCheck(dict[str, bool | str]):
         return "version check update disabled"
 
 
-def build_report(status: MeshStatus, forwarding: "ForwardingReport", version: str) -> "Report":
+def build_report(status: MeshStatus, forwarding: ForwardingReport, version: str) -> Report:
     """The sections that every report has. Components add theirs."""
     mesh = build_mesh_report(status)
     for row, connection in zip(mesh["Connections"] or (), status.connections, strict=True):
@@ -46,7 +46,7 @@ def build_report(status: MeshStatus, forwarding: "ForwardingReport", version: st
     }
 
 
-def build_mesh_report(status: MeshStatus) -> "MeshReport":
+def build_mesh_report(status: MeshStatus) -> MeshReport:
     """The mesh's fields of `Router`. Empty lists are null, as in Go."""
     mesh: MeshReport = {
         "Protocol": "weave",
@@ -126,7 +126,7 @@ def to_json(value: Any, *, indent: bool) -> str:
     return re.sub(_ESCAPED, lambda match: f"\\u{ord(match[0]):04x}", text)
 
 
-def build_finding_row(finding: Finding, since: float) -> "FindingReport":
+def build_finding_row(finding: Finding, since: float) -> FindingReport:
     row: FindingReport = {
         "Code": finding.code,
         "Check": finding.check,

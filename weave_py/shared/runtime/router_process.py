@@ -17,6 +17,6 @@ def is_router_process(pid: int | str) -> bool:
         with open(f"/proc/{int(pid)}/cmdline", "rb") as file:
             # The interpreter and two of its options may precede the program.
             words = [os.path.basename(word) for word in file.read().split(b"\0")[:4]]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return not (_MODULES.isdisjoint(words) and _SCRIPTS.isdisjoint(words if b"python" in words[0] else words[:1]))

@@ -40,7 +40,7 @@ def format_section(*rows: tuple[str, object]) -> str:
     return "\n" + "".join(format_line(label, value) for label, value in rows)
 
 
-def format_overview(report: "Report") -> str:
+def format_overview(report: Report) -> str:
     """`/status`: the router, then each running service."""
     parts = [_summarize_router(report)]
     if report.get("HostKeys"):
@@ -53,7 +53,7 @@ def format_overview(report: "Report") -> str:
     return "".join(parts)
 
 
-def _summarize_router(report: "Report") -> str:
+def _summarize_router(report: Report) -> str:
     router = report["Router"]
     oldest, newest = router["ProtocolMinVersion"], router["ProtocolMaxVersion"]
     versions = f"weave {newest}" if oldest == newest else f"weave {oldest}..{newest}"
@@ -72,7 +72,7 @@ def _summarize_router(report: "Report") -> str:
     )
 
 
-def _summarize_keys(keys: "HostKeysReport") -> str:
+def _summarize_keys(keys: HostKeysReport) -> str:
     mode = "required" if keys["Required"] else f"optional (connections without one: {len(keys['PeersWithoutKey'])})"
     return format_section(
         ("Service", "host keys"),
@@ -83,7 +83,7 @@ def _summarize_keys(keys: "HostKeysReport") -> str:
     )
 
 
-def _summarize_ipam(ipam: "IpamReport") -> str:
+def _summarize_ipam(ipam: IpamReport) -> str:
     rows: list[tuple[str, object]] = [
         ("Service", "ipam"),
         ("Status", describe_ipam_state(ipam)),
@@ -101,7 +101,7 @@ def _summarize_ipam(ipam: "IpamReport") -> str:
     return format_section(*rows)
 
 
-def describe_ipam_state(ipam: "IpamReport") -> str:
+def describe_ipam_state(ipam: IpamReport) -> str:
     """The state of IPAM in one phrase."""
     if ipam["Entries"] is not None:
         if not any(entry["IsKnownPeer"] and entry["Size"] for entry in ipam["Entries"]):
@@ -117,7 +117,7 @@ def describe_ipam_state(ipam: "IpamReport") -> str:
     return f"awaiting consensus (quorum: {paxos['Quorum']}, known: {paxos['KnownNodes']})"
 
 
-def _summarize_dns(dns: "DnsReport") -> str:
+def _summarize_dns(dns: DnsReport) -> str:
     count = dns["EntryCount"] if "EntryCount" in dns else sum(not entry["Tombstone"] for entry in dns["Entries"] or ())
     return format_section(
         ("Service", "dns"),
@@ -132,14 +132,14 @@ def _format_switch(value: bool) -> str:
     return "enabled" if value else "disabled"
 
 
-def _count_connections(router: "RouterReport") -> str:
+def _count_connections(router: RouterReport) -> str:
     rows = router["Connections"] or ()
     counts = Counter(row["State"] for row in rows)
     parts = [f"{counts[state]} {state}" for state in _STATES if counts[state]]
     return f"{len(rows)} ({', '.join(parts)})" if parts else str(len(rows))
 
 
-def _count_peers(router: "RouterReport") -> str:
+def _count_peers(router: RouterReport) -> str:
     counts = router.get("PeerCounts")
     if counts is None:
         links = [link["Established"] for peer in router["Peers"] for link in peer["Connections"] or ()]
@@ -149,7 +149,7 @@ def _count_peers(router: "RouterReport") -> str:
     return f"{counts['peers']} (with {', '.join(parts)} connections)" if parts else str(counts["peers"])
 
 
-def format_connections(report: "Report") -> str:
+def format_connections(report: Report) -> str:
     """Format `/status/connections`."""
     lines = []
     for row in report["Router"]["Connections"] or ():
@@ -167,7 +167,7 @@ def format_connections(report: "Report") -> str:
     return "".join(lines)
 
 
-def explain_connection(row: "ConnectionReport") -> str:
+def explain_connection(row: ConnectionReport) -> str:
     """Why a connection or a target does not carry its peers' frames in the best way; empty if it does."""
     relayed = [path for path in row.get("Paths", ()) if path["Kind"] == "relayed" and path["Reason"]]
     if not relayed:
@@ -177,7 +177,7 @@ def explain_connection(row: "ConnectionReport") -> str:
     return "; ".join(f"{path['NickName'] or path['Peer']} is {describe_relay(path)}" for path in relayed[:_MAX_RELAYED])
 
 
-def describe_relay(path: "PathReport") -> str:
+def describe_relay(path: PathReport) -> str:
     """The relay of a peer's frames, and the reason for it."""
     choice = f" in preference to {path['InsteadOf']}" if path["InsteadOf"] else ""
     return f"relayed via {path['Via']}{choice}" + (f": {path['Reason']}" if path["Reason"] else "")
@@ -187,12 +187,12 @@ def _format_attribute(value: object) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def format_targets(report: "Report") -> str:
+def format_targets(report: Report) -> str:
     """Format `/status/targets`."""
     return "".join(f"{escape_unprintable(target)}\n" for target in report["Router"]["Targets"] or ())
 
 
-def format_peers(report: "Report") -> str:
+def format_peers(report: Report) -> str:
     """Format `/status/peers`."""
     lines = []
     for peer in report["Router"]["Peers"]:
@@ -204,11 +204,11 @@ def format_peers(report: "Report") -> str:
     return "".join(lines)
 
 
-def _format_peer(peer: "PeerReport | PeerConnection") -> str:
+def _format_peer(peer: PeerReport | PeerConnection) -> str:
     return escape_unprintable(f"{peer['Name']}({peer['NickName']})")
 
 
-def format_ipam(report: "Report") -> str:
+def format_ipam(report: Report) -> str:
     """`/status/ipam`: the share of each owner of the range, this router first."""
     ipam = report.get("IPAM")
     if not ipam:
@@ -230,7 +230,7 @@ def format_ipam(report: "Report") -> str:
     return "".join(lines)
 
 
-def format_dns(report: "Report") -> str:
+def format_dns(report: Report) -> str:
     """`/status/dns`: the live records, without the domain."""
     dns = report.get("DNS")
     if not dns:
@@ -245,7 +245,7 @@ def format_dns(report: "Report") -> str:
     return "".join(lines)
 
 
-def _describe_working_link(esp: "EspReport | None") -> str:
+def _describe_working_link(esp: EspReport | None) -> str:
     if not esp:
         return "works"
     blocked = [name for name, in_udp in (("from", esp.get("ReceivesInUDP")), ("to", esp.get("SendsInUDP"))) if in_udp]
@@ -258,7 +258,7 @@ def explain_direct_routing(in_use: bool, reason: str) -> str:
     return f"{'in use, but' if in_use else 'not used:'} {reason}" if reason else "in use"
 
 
-def format_fastdp(report: "Report") -> str:
+def format_fastdp(report: Report) -> str:
     """`/status/fastdp`: links, peers by short ID, MAC addresses with their age in seconds, and drops."""
     fastdp = report["Router"].get("Fastdp")
     if not fastdp:

@@ -44,7 +44,7 @@ class FieldChain:
 
     variable: str | None
     fields: tuple[str, ...]
-    pipeline: "Pipeline | None" = None
+    pipeline: Pipeline | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +52,7 @@ class FunctionCall:
     """A function with its operands."""
 
     function: str
-    operands: "tuple[Operand, ...]"
+    operands: tuple[Operand, ...]
 
 
 Operand = Constant | FieldChain | FunctionCall
@@ -73,8 +73,8 @@ class Branch:
 
     kind: str
     pipeline: Pipeline
-    body: "list[TemplateNode]" = field(default_factory=list)
-    otherwise: "list[TemplateNode]" = field(default_factory=list)
+    body: list[TemplateNode] = field(default_factory=list)
+    otherwise: list[TemplateNode] = field(default_factory=list)
 
 
 # Text, a pipeline whose value is printed, or a block.
@@ -333,7 +333,7 @@ class _TemplateParser:
             # Python would write a warning about an unknown escape sequence to the router's log.
             with warnings.catch_warnings(action="ignore"):
                 return str(ast.literal_eval(text))
-        except (SyntaxError, ValueError):
+        except SyntaxError, ValueError:
             raise self.make_error(f"invalid syntax: {text}") from None
 
 

@@ -99,7 +99,7 @@ class Endpoint(NamedTuple):
         """Return the holder of an address's lease. Another program's address on the bridge is its own holder."""
         return str(address) if self.port == FLOATING_PORT else self.holder
 
-    def without(self, addresses: frozenset[Address]) -> "Endpoint":
+    def without(self, addresses: frozenset[Address]) -> Endpoint:
         """Return the record without these addresses."""
         return self._replace(
             granted=self.granted - addresses, adopted=self.adopted - addresses, releasing=self.releasing - addresses

@@ -15,13 +15,13 @@ class HostRecords(NamedTuple):
     # another program's, so a start does not restore them, unless they serve DNS.
     inherited: Mapping[IPv4Interface, bool] = {}
 
-    def expose(self, address: IPv4Interface, masquerade: bool) -> "HostRecords":
+    def expose(self, address: IPv4Interface, masquerade: bool) -> HostRecords:
         return HostRecords({**self.exposed, address: masquerade}, self.dns, _omit_address(self.inherited, address))
 
-    def inherit(self, address: IPv4Interface, masquerade: bool, *, is_repaired: bool) -> "HostRecords":
+    def inherit(self, address: IPv4Interface, masquerade: bool, *, is_repaired: bool) -> HostRecords:
         return HostRecords({**self.exposed, address: masquerade}, self.dns, {**self.inherited, address: is_repaired})
 
-    def hide(self, address: IPv4Interface) -> "HostRecords":
+    def hide(self, address: IPv4Interface) -> HostRecords:
         return HostRecords(_omit_address(self.exposed, address), self.dns, _omit_address(self.inherited, address))
 
     def list_presumed(self) -> list[IPv4Interface]:

@@ -62,7 +62,7 @@ class StartRecord(NamedTuple):
         """Whether the next start is refused without one."""
         return self.encryption is Encryption.ON or self.was_encrypted
 
-    def dismiss_links(self, links: LastLinks) -> "StartRecord":
+    def dismiss_links(self, links: LastLinks) -> StartRecord:
         """Return this record with a note that these links prove nothing about its start, unless it had a password."""
         return self if self.has_password else self._replace(dismissed_link=links.encrypted_at)
 
@@ -169,7 +169,7 @@ def read_record(prefix: str) -> StartRecord | None:
         return record._replace(flags=flags, encryption=Encryption(record.encryption), is_service=is_service)
     except FileNotFoundError:
         return None
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return StartRecord(None, Encryption.ON)
 
 

@@ -22,10 +22,10 @@ class Machine(NamedTuple):
     machine_id: str = ""
     product_uuid: str = ""
 
-    def differs_from(self, home: "Machine") -> bool:
+    def differs_from(self, home: Machine) -> bool:
         return any(ours and theirs not in ("", _VOLATILE, ours) for ours, theirs in zip(self, home, strict=True))
 
-    def confirm(self, home: "Machine") -> "Machine":
+    def confirm(self, home: Machine) -> Machine:
         """Return the record after a confirmed move. A product UUID that has changed alone is ignored from now on."""
         return self if self.differs_from(Machine(home.machine_id)) else self._replace(product_uuid=_VOLATILE)
 

@@ -150,7 +150,7 @@ def _read_content(path: Path) -> _Content:
         return _Content()
     except OSError as error:
         raise PasswordError(f"unable to read {path}: {error.strerror}") from error
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise PasswordError(f"{path} is damaged: remove it, and start with the mesh's newest password") from None
 
 

@@ -186,7 +186,7 @@ class Store:
         import_state(connection, source)
         self.imported = source
 
-    def weave_net_state(self) -> "WeaveNetState":
+    def weave_net_state(self) -> WeaveNetState:
         """The part of the state that Weave Net stores."""
         from weave_py.shared.store import weave_net
 

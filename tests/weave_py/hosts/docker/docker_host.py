@@ -238,7 +238,7 @@ class DockerHost:
         flags = "--no-fastdp", "--name", name, "--docker-api", _SOCKET, "--db-prefix", self.state
         self.weave("launch", *flags, *select_open_mesh(words), *words)
 
-    def start_by_socket_unit(self, delay: float) -> "subprocess.Popen[bytes]":
+    def start_by_socket_unit(self, delay: float) -> subprocess.Popen[bytes]:
         """A router as systemd starts it with `weave-docker.socket`: its sockets listen `delay` seconds earlier."""
         flags = ["--no-fastdp", "--name", peer_name(self.host.number), "--docker-api", _SOCKET]
         flags += ["--db-prefix", self.state]
@@ -247,7 +247,7 @@ class DockerHost:
         with (self.directory / "weaver.log").open("ab") as log:
             return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
-    def start_weave_net(self, program: str, state: str = "") -> "subprocess.Popen[bytes]":
+    def start_weave_net(self, program: str, state: str = "") -> subprocess.Popen[bytes]:
         """Weave Net's router with its plugin. `state`: its --db-prefix, by default ours."""
         flags = ["--weave-bridge", "weave", "--port", "6783", "--no-fastdp", "--plugin"]
         flags += ["--docker-api", f"unix://{_SOCKET}"]

@@ -207,7 +207,7 @@ async def test_network_of_weave_net_keeps_multicast_after_a_join_while_the_engin
 
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 def test_stop_leaves_the_socket_of_systemd_and_removes_its_own(tmp_path, new_loop):
-    """From Python 3.13 on, event loops remove the files of unix servers by default."""
+    """Event loops remove the files of unix servers by default."""
     passed, own = str(tmp_path / "passed.sock"), str(tmp_path / "own.sock")
 
     async def serve_and_stop(store):

@@ -31,7 +31,7 @@ class Cluster:
     """One cluster with its Secret, and its active gateway while that runs."""
 
     def __init__(
-        self, clusters: "Clusters", settings: ClusterSettings, stored: StoredMembers | None = None, uid: str = "uid"
+        self, clusters: Clusters, settings: ClusterSettings, stored: StoredMembers | None = None, uid: str = "uid"
     ) -> None:
         self._network = clusters.network
         self.settings = settings
@@ -86,7 +86,7 @@ class Cluster:
         self.settings = join_set(replace(self.settings, revision=self.settings.revision + 1), token)
         self.change()
 
-    def remove(self, *others: "Cluster") -> None:
+    def remove(self, *others: Cluster) -> None:
         """Without `others`, revoke."""
         self.change(removed=(*self.settings.removed, *(one.key for one in others), self._network.rng.randbytes(32)))
 

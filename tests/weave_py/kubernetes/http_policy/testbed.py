@@ -61,7 +61,7 @@ class Shop:
             self.publish_pod(pod, app)
         add_kube_proxy(bed)
 
-    def spawn(self, place: Pod | Host, log: str, *command: str) -> "subprocess.Popen[bytes]":
+    def spawn(self, place: Pod | Host, log: str, *command: str) -> subprocess.Popen[bytes]:
         environment = {**os.environ, "WEAVE_NPC_SOCKET": self._locate_socket(self.node)}
         words = inside(place.namespace, *command)
         with (self.directory / f"{log}.log").open("ab") as file:
@@ -77,14 +77,14 @@ class Shop:
 
     def start_npc(
         self, node: Host, flag: str = "--http-policy", program: tuple[str, str] = ("-m", "weave_py.programs.npc")
-    ) -> "subprocess.Popen[bytes]":
+    ) -> subprocess.Popen[bytes]:
         flags = [f"--node-name={format_node_name(node.number)}", f"--api-server={self.api.url}"]
         flags += [f"--socket={self._locate_socket(node)}", flag]
         return self.spawn(node, f"npc{node.number}", sys.executable, *program, *flags)
 
     def start_agent(
         self, *flags: str, program: tuple[str, str] = ("-m", "weave_py.programs.kube")
-    ) -> "subprocess.Popen[bytes]":
+    ) -> subprocess.Popen[bytes]:
         ready = self.directory / f"ready-{next(_NUMBERS)}"
         command = (*_AS_IN_THE_POD, sys.executable, *program, "http", f"--ready-file={ready}")
         agent = self.spawn(self.node, "agent", *command, *flags)
@@ -143,7 +143,7 @@ class Shop:
         """Ask the weave-npc of the server's node."""
         return next(npc_client.stream_responses(self._locate_socket(self.node), {"ask": topic, **fields}, 60))["answer"]
 
-    def run_weave(self, *arguments: str) -> "subprocess.CompletedProcess[str]":
+    def run_weave(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         command = inside(self.node.namespace, sys.executable, "-m", "weave_py.cli", *arguments)
         environment = {**os.environ, "WEAVE_NPC_SOCKET": self._locate_socket(self.node)}
         return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)

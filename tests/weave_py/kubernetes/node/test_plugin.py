@@ -26,7 +26,9 @@ def format_node(name: str, *findings: Finding, state: str = "Ready") -> str:
 def parse_sections(text: str) -> tuple[Section, ...]:
     """Return the outputs in a text, in which each follows a line `@KIND NAME DETAIL`, sorted by name."""
     parts = re.split(r"(?m)^@(\w+) (\S+) (.*)\n", text)[1:]
-    return tuple(sorted(map(Section, *(parts[start::4] for start in range(4))), key=lambda section: section.name))
+    return tuple(
+        sorted(map(Section, *(parts[start::4] for start in range(4)), strict=True), key=lambda section: section.name)
+    )
 
 
 def summarise(text: str, *, as_json: bool = False) -> int:

@@ -70,7 +70,7 @@ def start(python: Path, healthy: StandIn, tmp_path: Path) -> Start:
     return lambda *arguments: subprocess.Popen([*plugin, *arguments], env=variables, cwd=tmp_path, text=True, **pipes)
 
 
-def finish(process: "subprocess.Popen[str]", stdin: str = "") -> tuple[int, str, str]:
+def finish(process: subprocess.Popen[str], stdin: str = "") -> tuple[int, str, str]:
     output, errors = process.communicate(stdin, timeout=300)
     return process.returncode, output, errors
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from ipaddress import ip_address, ip_network
-from typing import Any, TypeVar
+from typing import Any
 
 from dns.message import AAAA, NXDOMAIN, A, build_response, encode_name, encode_record, parse_query
 from lab.net import run
@@ -26,7 +26,6 @@ from tests.weave_py.policy.site import Site, site
 from tests.weave_py.shared.kube_api.api_server import ApiServer
 
 Document = dict[str, Any]
-T = TypeVar("T")
 NODES = {name: node["ips"] for name, node in FIXTURES["base"]["nodes"].items()}
 # The pods shop/front and shop/db, both on n1.
 CLIENT, NEIGHBOUR = ("10.32.1.1", "fd00:32:1::1"), ("10.32.1.3", "fd00:32:1::3")
@@ -221,7 +220,7 @@ class Node:
     api: ApiServer
     daemon: Daemon
 
-    def in_client(self, work: Callable[[], T]) -> T:
+    def in_client[T](self, work: Callable[[], T]) -> T:
         return within(self.place.pods[CLIENT[0]], work)
 
     def describe_names(self) -> dict[str, Any]:

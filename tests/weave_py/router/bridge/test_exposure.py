@@ -47,7 +47,7 @@ class Place:
 
     host: str
     directory: Path
-    process: "subprocess.Popen[bytes] | None" = field(default=None)
+    process: subprocess.Popen[bytes] | None = field(default=None)
 
     @property
     def log(self) -> str:

@@ -254,7 +254,7 @@ def test_concurrent_adds_get_distinct_addresses(node: Cluster, plugin: Plugin) -
         wait_until("all are gone", lambda: "many-" not in owned(node) and "many-" not in links(host(node)), 20)
 
 
-def begin(plugin: Plugin, container: str, path: str) -> "subprocess.Popen[bytes]":
+def begin(plugin: Plugin, container: str, path: str) -> subprocess.Popen[bytes]:
     """Start an ADD without waiting for it."""
     variables = {
         "CNI_COMMAND": "ADD",

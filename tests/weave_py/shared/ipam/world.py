@@ -303,7 +303,7 @@ class World:
                     assert Unicast(message.source, wire.MessageKind.RING_UPDATE) in peer.allocator.effects
             else:
                 receive_state(peer.allocator, message.source, message.data)
-        except (GossipError, RingError):
+        except GossipError, RingError:
             assert peer.is_reference or any(other.is_reference for other in self.peers.values())
         self.pump(peer)
 

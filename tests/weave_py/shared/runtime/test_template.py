@@ -175,7 +175,7 @@ def test_budget_suffices_to_print_a_large_report() -> None:
 def test_arbitrary_template_renders_or_raises_a_known_error(template: str) -> None:
     try:
         assert isinstance(render_template(template, {"A": [1, {"x": "y"}], "a": None}), str)
-    except (TemplateError, ExecutionError):
+    except TemplateError, ExecutionError:
         return
 
 

@@ -32,6 +32,6 @@ def list_members(*, as_json: bool = False) -> int:
     return 0
 
 
-def _format_state(row: "MemberRow") -> str:
+def _format_state(row: MemberRow) -> str:
     state = _STATES.get(row["State"], row["State"])
     return f"{state}, last seen {row['LastSeen']}" if row["LastSeen"] else state

@@ -11,7 +11,7 @@ import secrets
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from random import Random
-from typing import Literal, TypeVar
+from typing import Literal
 
 from mesh.base.timers import Backoff
 from weave_py.kubernetes.clusters.gateway.context import ReplicaContext
@@ -42,7 +42,6 @@ from weave_py.shared.runtime.waiting import run_until_first_ends, wait_for_event
 
 # One fast response does not show that the server has recovered.
 _LATENCY_DECAY = 0.9
-_Response = TypeVar("_Response")
 
 # The pause after a failed request, and between the datagrams to the other replica.
 _RETRY_S = 0.25
@@ -258,7 +257,7 @@ class LeaderLease(Component):
 
     # --- requests ---
 
-    async def _await_response(self, kind: Literal["read", "write"], request: Awaitable[_Response]) -> _Response:
+    async def _await_response[Response](self, kind: Literal["read", "write"], request: Awaitable[Response]) -> Response:
         # A write takes at least as long as a read.
         started, latency = time.monotonic(), max(self._latencies["read"], self._latencies[kind])
         try:

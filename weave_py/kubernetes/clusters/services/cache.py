@@ -1,12 +1,10 @@
 """The watched objects of this cluster, indexed by the Service that they belong to."""
 
 from collections.abc import Iterable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from weave_py.kubernetes.clusters.services.model import ServiceKey
 from weave_py.kubernetes.clusters.services.objects import CachedObject
-
-_Kind = TypeVar("_Kind", bound=CachedObject)
 
 
 class ObjectCache:
@@ -40,11 +38,11 @@ class ObjectCache:
     def get_by_name(self, plural: str, namespace: str, name: str) -> CachedObject | None:
         return self._by_name.get((plural, namespace, name))
 
-    def get_all(self, kind: type[_Kind], key: ServiceKey) -> Mapping[str, _Kind]:
+    def get_all[Kind: CachedObject](self, kind: type[Kind], key: ServiceKey) -> Mapping[str, Kind]:
         """A Service's objects of one type, by name."""
         return self._by_key.get((kind, key), {})
 
-    def get_one(self, kind: type[_Kind], key: ServiceKey) -> _Kind | None:
+    def get_one[Kind: CachedObject](self, kind: type[Kind], key: ServiceKey) -> Kind | None:
         return next(iter(self.get_all(kind, key).values()), None)
 
     def list_keys(self, *kinds: type) -> Iterable[ServiceKey]:

@@ -101,7 +101,7 @@ class NameServer(Component):
                 [ip_address(address).packed for address in spec.get("ips") or ()],
                 [ServicePort(str(p.get("name", "")), str(p["protocol"]), int(p["port"])) for p in spec["ports"]],
             )
-        except (ValueError, KeyError, TypeError, AttributeError):
+        except ValueError, KeyError, TypeError, AttributeError:
             # Somebody has damaged the ServiceImport, and the active gateway is about to repair it.
             return ImportedService()
 

@@ -143,7 +143,7 @@ def _format_slice(part: Slice) -> dict[str, object]:
 def _decode_json(text: str | bytes) -> Any:
     try:
         return json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ProtocolError("invalid JSON") from None
 
 

@@ -196,7 +196,7 @@ class Haproxy:
                 return (await self._reader.readuntil(_PROMPT)).decode(errors="replace").strip("+> \n")
         except TimeoutError:
             raise HostError("HAProxy does not respond") from None
-        except (EOFError, ConnectionError, asyncio.LimitOverrunError):
+        except EOFError, ConnectionError, asyncio.LimitOverrunError:
             self.kill()
             await self._logging
             raise HostError(f"HAProxy has ended: {self._alert or f'status {self._process.returncode}'}") from None

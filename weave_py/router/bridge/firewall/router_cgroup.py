@@ -34,7 +34,7 @@ def list_digests() -> tuple[int, ...]:
     if has_priority_for_net_raw() and (path := _read_path()) not in _digests:
         try:
             _digests[path] = netns.run_in_new_namespace(_record_digest) if path else None
-        except (HostError, NftError, OSError):
+        except HostError, NftError, OSError:
             _digests[path] = None
     known = tuple(digest for digest in _digests.values() if digest is not None)
     return known if len(known) == len(_digests) else ()

@@ -116,7 +116,7 @@ def _read_counter(name: str) -> int:
     try:
         with NftSession() as channel:
             return readback.read_counters(channel, TABLE).get(name, (0, 0))[0]
-    except (NftError, OSError):
+    except NftError, OSError:
         return 0
 
 
@@ -219,7 +219,7 @@ def read_exposure() -> InstalledExposure:
         comments = [
             rule.comment or "" for chain in (chains.INPUT, chains.NAT) for rule in readback.list_rules(TABLE, chain)
         ]
-    except (NftError, OSError):
+    except NftError, OSError:
         # This is reported when the rules are written.
         comments = []
 
@@ -235,7 +235,7 @@ def has_rules() -> bool:
     """Return whether a router has left its table on this host; False if the caller may not read it."""
     try:
         return FIREWALL.exists()
-    except (NftError, OSError):
+    except NftError, OSError:
         return False
 
 
@@ -243,7 +243,7 @@ def has_inbound_filter() -> bool:
     """Return whether the installed rules limit the machines for which this host routes into the overlay."""
     try:
         return FIREWALL.has_chain(routing_rules.INTO_MESH)
-    except (NftError, OSError):
+    except NftError, OSError:
         # This is reported when the rules are written.
         return False
 

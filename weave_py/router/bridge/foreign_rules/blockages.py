@@ -132,7 +132,7 @@ def _find_catch_all(chain: Chain, entries: Sequence[Entry], version: int, bridge
     for direction in (between, leaving):
         packets = [complete_packet(direction[0], protocol) for protocol in (IPPROTO_TCP, IPPROTO_UDP)]
         traces = trace_drops(chain, packets, entries)
-        if traces and all(map(_is_catch_all, traces, packets)):
+        if traces and all(map(_is_catch_all, traces, packets, strict=False)):
             special = list_interface_rules(chain, leaving[0]._replace(output=None, output_index=None), entries)
             is_intended = any(rule.verdict is Verdict.ACCEPT for rule in special)
             return None if is_intended else min(trace.position for trace in traces)

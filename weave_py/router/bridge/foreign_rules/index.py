@@ -33,7 +33,7 @@ _DUMP_ATTEMPTS = 5
 # Family, table and handle, which stays when a chain is renamed.
 _ChainKey = tuple[int, str, int]
 # The shared indexes, by the inode of the network namespace.
-_SHARED: dict[int, "RuleIndex"] = {}
+_SHARED: dict[int, RuleIndex] = {}
 
 
 class RuleVersions(NamedTuple):
@@ -67,7 +67,7 @@ class RuleIndex:
         self._losses_at_dump: int | None = None
 
     @contextlib.contextmanager
-    def share(self) -> Iterator["RuleIndex"]:
+    def share(self) -> Iterator[RuleIndex]:
         """Serve this module's functions within the context, and close the index afterwards."""
         _SHARED[namespace := _identify_namespace()] = self
         try:

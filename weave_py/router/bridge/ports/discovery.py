@@ -276,7 +276,7 @@ def read_start_time(pid: int, proc: str) -> int | None:
     """Return the start of a process in clock ticks since the boot; None if it cannot be read."""
     try:
         return int(Path(proc, str(pid), "stat").read_bytes().rpartition(b")")[2].split()[_START_TIME])
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return None
 
 

@@ -82,7 +82,7 @@ def read_cookie(path: str) -> str:
     """Return the cookie of the namespace at a path."""
     try:
         return netns.run_in_namespace(path, read_own_cookie)
-    except (HostError, OSError):
+    except HostError, OSError:
         return ""
 
 

@@ -69,7 +69,7 @@ def _has_net_admin(process: Path) -> bool | None:
             privileged = (os.fstat(owner.fileno()).st_ino, os.stat("/proc/self/ns/user").st_ino)
         if (process / "ns/user").stat().st_ino not in privileged:
             return False
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return None
     return None if is_starting else True
 

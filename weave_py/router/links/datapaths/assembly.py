@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 _MAC_EXPIRY_S = 60.0
 
 
-def build_sections(router: Router) -> "ForwardingReport":
+def build_sections(router: Router) -> ForwardingReport:
     nat = router.nat.status()
     return {
         "Paths": [_describe_path(router, path) for path in list_peer_paths(router)] or None,
@@ -70,7 +70,7 @@ def build_sections(router: Router) -> "ForwardingReport":
     }
 
 
-def _describe_path(router: Router, path: PeerPath) -> "PathReport":
+def _describe_path(router: Router, path: PeerPath) -> PathReport:
     def format_label(name: PeerName | None) -> str:
         return "" if name is None else router.nickname(name) or format_peer_name(name)
 

@@ -81,7 +81,7 @@ class HostDatapath(NamedTuple):
     kernel: AttachedPrograms | None
     mtu: int  # the bridge's at the start
     encryption: EncryptionPlan
-    devices: "PerPeerDevices | None" = None
+    devices: PerPeerDevices | None = None
     problem: str = ""  # why eBPF programs carry no links; empty with --no-fastdp
     inherited: InheritedPrograms | None = None  # the previous router's, which run until sleeve has taken over
     previous_mtu: int | None = None  # the bridge's before this start, if it existed
@@ -124,7 +124,7 @@ def preload_programs(settings: Settings) -> LoadedPrograms | None:
     raise_memory_lock()
     try:
         return LoadedPrograms({})
-    except (ObjectError, OSError):
+    except ObjectError, OSError:
         # `prepare_host_datapath` will get the same error, and report it.
         return None
 

@@ -204,7 +204,7 @@ def _describe_failure(
     return problem.describe(address, error=error).about(fault, peers)
 
 
-def _find_relayed_at_limit(host: CheckedHost) -> "list[PathReport]":
+def _find_relayed_at_limit(host: CheckedHost) -> list[PathReport]:
     """Return the paths to the relayed peers for whose connections there is no room, whichever end would dial."""
     is_full = host.sections["Router"].get("AtConnectionLimit")
     failed = (row for row in _list_connections(host) if row["State"] in _FAILED)
@@ -222,7 +222,7 @@ def _is_in_overlay(host: CheckedHost, address: str) -> bool:
     return ipam is not None and any(ip in ip_network(text) for text in (ipam.get("Range"), ipam.get("Range6")) if text)
 
 
-def _collect_addresses(paths: "Iterable[PathReport]") -> set[str]:
+def _collect_addresses(paths: Iterable[PathReport]) -> set[str]:
     return {address for path in paths for address in (path["Address"], *path.get("Targets", ()))}
 
 
@@ -275,7 +275,7 @@ def find_refusals(host: CheckedHost) -> Iterator[Finding]:
             yield problem.describe(times=pluralize(count, "time"))
 
 
-def _list_connections(host: CheckedHost) -> "list[ConnectionReport]":
+def _list_connections(host: CheckedHost) -> list[ConnectionReport]:
     return host.sections["Router"]["Connections"] or []
 
 

@@ -132,51 +132,51 @@ def find_unequal_mtus(host: CheckedHost) -> Iterator[Finding]:
             yield _blame_links(host, PEER_MTU_LARGER.describe(link["Peer"], mtus=mtus, mtu=own_mtu), link["Peer"])
 
 
-def _list_established(host: CheckedHost) -> "list[ConnectionReport]":
+def _list_established(host: CheckedHost) -> list[ConnectionReport]:
     """The connections that carry frames, the smallest MTU first."""
     rows = host.sections["Router"]["Connections"] or ()
     established = [row for row in rows if row["State"] == "established" and _read_mtu(row)]
     return sorted(established, key=lambda row: (_read_mtu(row), row["Address"]))
 
 
-def _read_peer_name(row: "ConnectionReport") -> str:
+def _read_peer_name(row: ConnectionReport) -> str:
     """Find the peer's name in `Info` by its form. As in Weave Net, no other field has it."""
     match = re.search(r"[0-9a-f]{2}(:[0-9a-f]{2}){5}", row["Info"])
     return match[0] if match else ""
 
 
-def _read_mtu(row: "ConnectionReport") -> int:
+def _read_mtu(row: ConnectionReport) -> int:
     return int((row["Attrs"] or {}).get("mtu", 0))
 
 
-def _uses_fastdp(row: "ConnectionReport") -> bool:
+def _uses_fastdp(row: ConnectionReport) -> bool:
     return (row["Attrs"] or {}).get("name") == "fastdp"
 
 
-def _is_encrypted(row: "ConnectionReport") -> bool:
+def _is_encrypted(row: ConnectionReport) -> bool:
     return bool((row["Attrs"] or {}).get("encrypted"))
 
 
-def _describe_connection(row: "ConnectionReport") -> str:
+def _describe_connection(row: ConnectionReport) -> str:
     return f"the connection to {row['Info'].split()[-1]} at {row['Address']}"
 
 
-def _path_mtu(host: CheckedHost, row: "ConnectionReport") -> int:
+def _path_mtu(host: CheckedHost, row: ConnectionReport) -> int:
     """The underlay's path MTU, as sleeve has measured it."""
     return _read_mtu(row) + _sleeve_overhead(host, row)
 
 
-def _sleeve_overhead(host: CheckedHost, row: "ConnectionReport") -> int:
+def _sleeve_overhead(host: CheckedHost, row: ConnectionReport) -> int:
     peer, links = _read_peer_name(row), host.sections["Router"].get("Sleeve", {}).get("Links") or ()
     cipher = next((link.get("Cipher") for link in links if link["Peer"] == peer), None) or SECRETBOX
     return _SLEEVE_BYTES + OVERHEADS[cipher if _is_encrypted(row) else ""] + _ipv6_overhead(row)
 
 
-def _ipv6_overhead(row: "ConnectionReport") -> int:
+def _ipv6_overhead(row: ConnectionReport) -> int:
     return IPV6_EXTRA_BYTES if row["Address"].startswith("[") else 0
 
 
-def _preferred_overhead(host: CheckedHost, row: "ConnectionReport") -> int:
+def _preferred_overhead(host: CheckedHost, row: ConnectionReport) -> int:
     """The bytes that the connection's preferred data path adds to a packet."""
     peer, fastdp = _read_peer_name(row), host.sections["Router"].get("Fastdp")
     link = next((link for link in (fastdp["Links"] if fastdp else None) or () if link["Peer"] == peer), None)

@@ -106,16 +106,16 @@ def _format_addresses(addresses: Collection[str]) -> str:
     return abbreviate_names(sorted(addresses), _MAX_NAMED)
 
 
-def _list_paths(host: CheckedHost) -> "list[PathReport]":
+def _list_paths(host: CheckedHost) -> list[PathReport]:
     silent = host.silent_peers
     return [path for path in host.sections["Router"].get("Paths") or () if path["Peer"] not in silent]
 
 
-def _format_label(path: "PathReport") -> str:
+def _format_label(path: PathReport) -> str:
     return path["NickName"] or path["Peer"]
 
 
-def _name_peers(*paths: "PathReport") -> dict[str, str]:
+def _name_peers(*paths: PathReport) -> dict[str, str]:
     return {path["Peer"]: _format_label(path) for path in paths}
 
 
@@ -185,7 +185,7 @@ def _has_caller_without_udp(host: CheckedHost) -> bool:
     return any(row["State"] == "pending" or row["Address"] in detoured for row in inbound)
 
 
-def _advise_behind_nat(nat: "NatReport", port: int, local: str) -> str:
+def _advise_behind_nat(nat: NatReport, port: int, local: str) -> str:
     forward = f"forward TCP and UDP {port} on the gateway to {local}"
     if nat["AcceptsConnections"]:
         return f"the gateway forwards TCP {port} to this host; it has to forward UDP {port} too"

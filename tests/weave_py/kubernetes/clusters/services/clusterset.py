@@ -43,9 +43,7 @@ class Cluster:
 
     controller: ServicesController
 
-    def __init__(
-        self, clusterset: "ClusterSet", name: str, server: ApiServer, client: KubeClient, families: int
-    ) -> None:
+    def __init__(self, clusterset: ClusterSet, name: str, server: ApiServer, client: KubeClient, families: int) -> None:
         self._clusterset = clusterset
         self.name, self.server, self.client, self.objects = name, server, client, server.objects
         self.number = number = len(clusterset.clusters) + 1

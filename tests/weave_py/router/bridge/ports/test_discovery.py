@@ -128,7 +128,7 @@ def test_interface_name_that_is_not_utf8_is_listed(host: str) -> None:
         assert json.loads(done.stdout)[1]["Interface"] == "e\\xff\\x1b", done
 
 
-def weave_ps(host: str) -> "subprocess.CompletedProcess[bytes]":
+def weave_ps(host: str) -> subprocess.CompletedProcess[bytes]:
     command = ["nsenter", f"--net=/run/netns/{host}", sys.executable, "-m", "weave_py.cli.main", "ps", "--json"]
     return subprocess.run(command, capture_output=True, timeout=60, check=True)
 
