@@ -304,6 +304,9 @@ class ConnectionMaker:
         lifetime, target.connected_at = now - target.connected_at, inf
         if target.try_after is not None and lifetime > self._timing.retry_reset:
             target.retry_now(now)
+        elif target.attempts == 1 and self._router.awaited.has_inherited():
+            # After our restart, requests wait for this link. The other router may just have stopped, too.
+            target.retry_now(now + self._timing.dial_window)
         elif isinstance(error, PeerTimeoutError):
             target.retry_silent(now, self._timing, self._rng, self._waiting_targets)
         else:

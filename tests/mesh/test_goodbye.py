@@ -122,6 +122,17 @@ def test_two_restarts_at_once_lose_no_frame(pause):
     assert mesh.arrived == mesh.sent
 
 
+def test_first_dial_that_the_other_routers_stop_cuts_off_is_repeated_soon():
+    mesh = Mesh({1: [], 2: [1]})
+    mesh.stop(2)
+    mesh.start(2, {1})
+    assert mesh.clock.run(1, lambda: bool(mesh.host(2).router.handshaking), 0.0005)
+    mesh.stop(1)
+    mesh.start(1, {2})
+    mesh.send_for(TIMING.dial_window + 0.3)
+    assert mesh.arrived == mesh.sent
+
+
 @pytest.mark.parametrize("lifetime", [0.01 * step for step in range(1, 12)])
 def test_router_that_stops_just_after_its_start_loses_no_frame(lifetime):
     mesh = Mesh({1: [2, 3], 2: [1, 3], 3: [1, 2]})
