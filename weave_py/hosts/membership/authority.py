@@ -22,7 +22,7 @@ from linux.files import open_private, write_atomically
 from mesh.base.names import NAME_SIZE, PeerName, format_peer_name, peer_name_from_bytes
 from mesh.session.signatures import KEY_BYTES, PrivateKey
 from weave_py.hosts.membership.document import Document, Members, sign_document, verify_document
-from weave_py.hosts.membership.key_file import AUTHORITY_FILE, REVOCATIONS_FILE, find_key_directory
+from weave_py.hosts.membership.key_file import AUTHORITY_FILE, REVOCATIONS_FILE
 from weave_py.hosts.membership.statements import (
     Certificate,
     Credentials,
@@ -36,6 +36,7 @@ from weave_py.hosts.membership.statements import (
     verify_certificate,
     verify_revocation,
 )
+from weave_py.shared.config.key_directory import find_key_directory
 
 _FORMAT = 1
 

@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import Any
 
 from weave_py.cli.setup_systemd import find_environment_file
-from weave_py.hosts.membership.key_file import find_key_directory
 from weave_py.hosts.membership.statements import MembershipError
 from weave_py.shared.arguments.fields import Flag
 from weave_py.shared.config.environment_file import scan_statements
 from weave_py.shared.config.flags import Flags
 from weave_py.shared.config.host_config import FLAGS_VARIABLE, PEERS_VARIABLE, read_config_text, read_host_config
+from weave_py.shared.config.key_directory import find_key_directory
 
 # The value of each flag that is set, as it was typed.
 FlagTexts = Mapping[Flag[Any], str]

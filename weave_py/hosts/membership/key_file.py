@@ -1,6 +1,5 @@
 """Reads and writes the file of `--key-file`: one line with a format's name and the host's credentials in base64."""
 
-import os
 from base64 import b64decode, b64encode
 from pathlib import Path
 
@@ -9,16 +8,11 @@ from linux.files import write_atomically
 from mesh.base.names import format_peer_name
 from weave_py.hosts.membership.statements import Credentials, MembershipError, decode_credentials
 from weave_py.shared.config.flags import Flags
+from weave_py.shared.config.key_directory import find_key_directory
 
 _FORMAT = b"weave-host-key-1"
 # On the authority's host, these files are beside the key. The second has a copy of all revocations.
 AUTHORITY_FILE, REVOCATIONS_FILE = "authority", "revocations"
-
-
-def find_key_directory() -> Path:
-    """Return the directory of the host's key and the authority. It follows a configuration that is kept elsewhere."""
-    configuration = os.environ.get("WEAVE_CONFIG")
-    return Path(f"{configuration}.keys").absolute() if configuration else Path("/etc/weave")
 
 
 def find_key_file() -> Path:

@@ -17,9 +17,9 @@ from linux.files import write_atomically
 from mesh.session.handshake import HEADER_SIZE, PROTOCOL
 from weave_py.cli.lifecycle import show_progress
 from weave_py.hosts.invitations.wire import RESPONSE_HEAD, Status, build_request
-from weave_py.hosts.membership.key_file import find_key_directory
 from weave_py.hosts.membership.statements import MembershipError
 from weave_py.hosts.membership.token import Grant, Token
+from weave_py.shared.config.key_directory import find_key_directory
 from weave_py.shared.http.listeners import split_address
 
 # A router that is restarting, or has yet to reach the inviter, fails no join.

@@ -11,8 +11,8 @@ from typing import NamedTuple
 from linux.errors import as_host_error
 from linux.files import write_atomically
 from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
-from weave_py.hosts.membership.key_file import find_key_directory
 from weave_py.hosts.routes.targets import RouteError
+from weave_py.shared.config.key_directory import find_key_directory
 
 _PUBLIC_FILE = 0o644
 

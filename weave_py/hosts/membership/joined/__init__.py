@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from weave_py.hosts.membership.key_file import find_key_directory
+from weave_py.shared.config.key_directory import find_key_directory
 
 
 def find_founding_file() -> Path:
