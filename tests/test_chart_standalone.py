@@ -29,7 +29,10 @@ def test_only_weave_npc_runs_and_gets_no_secret() -> None:
     assert (settings.standalone, settings.bridge, settings.dns_min_ttl) == (True, "cni0", 600)
     assert settings.blocks_match_bridges
     assert list_host_paths(get_pod(objects)) == ["/var/lib/weave/npc", "/var/lib/cni", "/run/weave"]
-    assert [rule["resources"] for rule in objects["Role", "weave-net"]["rules"]] == [["services"]]
+    assert [(rule["resources"], rule["resourceNames"]) for rule in objects["Role", "weave-net"]["rules"]] == [
+        (["configmaps"], ["kubeadm-config"]),
+        (["services"], ["kube-dns", "weave-dns"]),
+    ]
     assert len(objects["PodMonitor", "weave-net"]["spec"]["podMetricsEndpoints"]) == 1
 
 

@@ -136,10 +136,10 @@ def test_installation_in_a_home_directory_is_refused(monkeypatch: pytest.MonkeyP
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="no systemd-analyze: apt-get install systemd")
 @pytest.mark.parametrize("directory", ["bin", "my programs 100%n"])
 def test_installed_units_pass_systemd_analyze(tmp_path: Path, directory: str) -> None:
-    """It also checks that the program exists."""
-    program = tmp_path / directory / "weaver"
-    write_file(program, "#!/bin/sh\n")
-    program.chmod(0o755)
+    """It also checks that the programs exist."""
+    for program in (tmp_path / directory / "weave", tmp_path / directory / "weaver"):
+        write_file(program, "#!/bin/sh\n")
+        program.chmod(0o755)
     install(tmp_path, program)
     command = ["systemd-analyze", "verify", "--man=no", *(tmp_path / SERVICE).parent.iterdir()]
     done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
