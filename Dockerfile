@@ -1,7 +1,7 @@
 # The image of everything: `weave-kube` (the router under Kubernetes; `weave-kube init` prepares a node), `weave-npc`,
 # `weaver` and `weave` by themselves. Built for whichever platform it is built on, amd64 and arm64 alike.
 # For a build that can be repeated name the base image by its digest: --build-arg BASE=python@sha256:...
-ARG BASE=python:3.14-slim-trixie
+ARG BASE=python:3.15-slim-trixie
 FROM ${BASE} AS build
 RUN apt-get update \
     && apt-get install -y --no-install-recommends gcc libc6-dev libsodium-dev \

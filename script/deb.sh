@@ -1,7 +1,7 @@
 # Sourced by script/release: builds the Debian package. docs/internals/architecture.md says why it has its own Python.
 
 # The minor version is the image's, for which deploy/requirements.txt pins the hashes.
-cpython=3.14.8 openssl=3.6.5
+cpython=3.15.1 openssl=3.6.5
 # Ubuntu 22.04, the oldest system for the package, has this glibc.
 glibc_limit=2.35
 declare -A debian_architectures=([x86_64]=amd64 [aarch64]=arm64)
@@ -23,7 +23,7 @@ prepare_runtime() {
     local runtime=$runtimes/$1 conda=$work/conda-$1
     [ ! -e "$runtime.complete" ] || return 0
     conda_create "$conda" --platform "${conda_platforms[$1]}" --relocate-prefix $prefix --no-deps --no-pyc \
-        "python=$cpython=*_cp314" "openssl=$openssl"
+        "python=$cpython=*_cp315" "openssl=$openssl"
     rm -rf "$runtime"
     mkdir -p "$runtime"/{bin,lib}
     cp "$conda/bin/python3" "$runtime/bin"

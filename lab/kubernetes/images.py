@@ -4,6 +4,7 @@ A Debian 13 with conda-forge's Python stands in for the Dockerfile's base image:
 bytes. With Debian's own Python, it stands in for the base image of 0.4.0.
 """
 
+import re
 import shlex
 import shutil
 import tempfile
@@ -14,6 +15,7 @@ from lab.kubernetes.cache import compute_digest, ensure_entry, open_section, pru
 from lab.net import run
 
 BUILD_TIMEOUT_S = 1200
+_CHECKOUT = Path(__file__).parents[2]
 # Whatever the command mounts or starts ends with it, and the command ends with its caller.
 CONFINED = ("setpriv", "--pdeathsig", "KILL", "unshare", "--mount", "--pid", "--kill-child", "--mount-proc")
 _BASE_RECIPE = r"""
@@ -33,9 +35,9 @@ for name in python python3; do ln -sf /opt/cpython/bin/python3 "$root/usr/local/
 """
 
 
-def fetch_python() -> Path:
-    """Return a directory with the project's Python, which works when it is copied to /opt/cpython."""
-    return Path(run(str(Path(__file__).parents[2] / "script/fetch-python"), timeout=BUILD_TIMEOUT_S).strip())
+def fetch_python(version: str) -> Path:
+    """Return a directory with a Python that works when it is copied to /opt/cpython."""
+    return Path(run(str(_CHECKOUT / "script/fetch-python"), version, timeout=BUILD_TIMEOUT_S).strip())
 
 
 def build_debian_image() -> str:
@@ -45,7 +47,8 @@ def build_debian_image() -> str:
 
 def build_base_image() -> str:
     """Return the name of the stand-in for the base image, and build it if needed."""
-    recipe = _PYTHON_RECIPE.format(python=shlex.quote(str(fetch_python())))
+    (version,) = re.findall(r"(?m)^ARG BASE=python:([0-9.]+)", (_CHECKOUT / "Dockerfile").read_text())
+    recipe = _PYTHON_RECIPE.format(python=shlex.quote(str(fetch_python(version))))
     return _apply_recipe("the base image", build_debian_image(), recipe)
 
 

@@ -107,7 +107,7 @@ def find_missing_prerequisite() -> str | None:
 def disk(suite: str = "bookworm") -> Path:
     """Return the base root file system of a release of Debian, and build it if the lab's cache lacks it."""
     recipe = _DISK_RECIPE.format(suite=suite, packages=",".join(_PACKAGES + _SUITES[suite]))
-    python = str(fetch_python())
+    python = str(fetch_python(_PYTHON))
 
     def build(directory: Path) -> None:
         run(*CONFINED, "sh", "-ec", recipe, str(directory / "root"), python, timeout=900)
