@@ -36,7 +36,7 @@ prepare_runtime() {
     (
         cd "$runtime/$stdlib"
         rm -rf config-* curses ensurepip idlelib pydoc_data test tkinter turtle* venv \
-            lib-dynload/{*test*,xx*,_curses*,_decimal.*,_elementtree.*,_tkinter.*,_zstd.*,pyexpat.*,readline.*} \
+            lib-dynload/{*test*,xx*,_curses*,_decimal.*,_elementtree.*,_remote_debugging.*,_tkinter.*,_zstd.*,pyexpat.*,readline.*} \
             site-packages/{bin,setuptools*,pkg_resources,*distutils*}
         find . \( -name __pycache__ -o -name '*.c' \) -prune -exec rm -r {} +
     )
