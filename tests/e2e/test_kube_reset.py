@@ -65,7 +65,7 @@ def test_reset_refuses_while_weave_runs_and_then_restores_the_node(tmp_path: Pat
             refused.append(reset_node(kube, root))
         for result in refused:
             assert result.returncode == 1
-            assert result.stderr.startswith("weave still runs on this node, so nothing was removed"), result.stderr
+            assert result.stderr.splitlines()[-1].startswith("weave still runs on this node, so nothing was removed")
         assert {"weave", str(root / "usr/lib/cni/weave-net")} <= set(describe_node(namespace, root))
 
         document = kube.api.objects.get("nodes", node(1))

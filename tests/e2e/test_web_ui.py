@@ -221,6 +221,8 @@ def test_marks_rows_and_buttons_jump_to_events_and_a_step_is_a_second(page, site
     row = "//tr[td[2] = '\u2013' and td[1] = 'host1' and contains(td[3], '✕ connections: the host host2')]//a"
     page.driver.find_element(By.XPATH, row).click()
     page.wait("the row shows the outage", lambda: page.text("#past") and "host2" in page.text("#side"))
+    # A row leads to two seconds after its event, and the buttons stop only at times that have passed.
+    page.wait("that time has passed", lambda: page.text(".slider output") not in ("0 s ago", "1 s ago", "2 s ago"))
     at = int(read_address(page)["at"])
     page.press("Previous event")
     assert int(read_address(page)["at"]) < at

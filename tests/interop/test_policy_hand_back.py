@@ -22,7 +22,8 @@ pytestmark = pytest.mark.skipif(not _CONTROLLER, reason="no weave-npc of 2.8: WE
 # Its own mount namespace gives it a pod's credentials, and a silent ulogd.
 _AS_IN_ITS_IMAGE = """
 mount -t tmpfs none /var/log; mkfifo /var/log/ulogd.pcap
-printf '#!/bin/sh\\nexec sleep 600\\n' > "$1/ulogd"; chmod +x "$1/ulogd"; mount --bind "$1/ulogd" /usr/sbin/ulogd
+mkdir "$1/sbin"; printf '#!/bin/sh\\nexec sleep 600\\n' > "$1/sbin/ulogd"; chmod +x "$1/sbin/ulogd"
+mount -t overlay -o "lowerdir=$1/sbin:/usr/sbin" none /usr/sbin
 mount -t tmpfs none /run; account=/run/secrets/kubernetes.io/serviceaccount
 mkdir -p $account; cp "$1/ca.crt" $account; echo test > $account/token
 exec "$0" --node-name n1
