@@ -93,17 +93,24 @@ def _run_check(command: str) -> str:
 
 def _run_quick_beside_downloads() -> bool:
     """The stage `images` repeats these preparations, and reports their failure."""
-    with ThreadPoolExecutor(2) as pool:
+    with ThreadPoolExecutor(3) as pool:
         pool.submit(_prepare_system)
+        pool.submit(_prepare_package)
         pool.submit(_prepare_cluster, "--without-previous")
         return run_quick_stage("--strict-skips")
 
 
 def _prepare_gate() -> bool:
-    with ThreadPoolExecutor(3) as pool:
-        guest, system = pool.submit(_run, "script/test-guest", "--prepare"), pool.submit(_prepare_system)
-        package = pool.submit(_prepare_package)
-        return _prepare_cluster("--without-previous") and guest.result() and system.result() and package.result()
+    with ThreadPoolExecutor(2) as pool:
+        system, package = pool.submit(_prepare_system), pool.submit(_prepare_package)
+        return _prepare_cluster("--without-previous") and system.result() and package.result()
+
+
+def _run_hosts_beside_guest_build() -> bool:
+    """These tests often wait. The next stage repeats the build, and reports its failure."""
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(_run, "chrt", "--idle", "0", "script/test-guest", "--prepare")
+        return run_tests(_GATE)
 
 
 def _run_chaos_and_guest() -> bool:
@@ -117,7 +124,7 @@ def _run_chaos_and_guest() -> bool:
 GATE: dict[str, Stage] = {
     "quick": _run_quick_beside_downloads,
     "images": _prepare_gate,
-    "hosts": lambda: run_tests(_GATE),
+    "hosts": _run_hosts_beside_guest_build,
     "chaos-and-guest": _run_chaos_and_guest,
     "cluster": lambda: _run_pytest(*_GATE, "--exitfirst", "--durations=5", CLUSTER_TESTS, workers=0),
 }
