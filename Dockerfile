@@ -18,7 +18,7 @@ RUN /opt/weave/bin/pip install --no-cache-dir --no-deps --no-build-isolation . \
     && rm -f /opt/weave/bin/activate* /opt/weave/bin/Activate*
 
 FROM ${BASE}
-ARG VERSION=0.4.0
+ARG VERSION=0.5.0
 ARG REVISION=unknown
 LABEL org.opencontainers.image.title="weave_py" \
       org.opencontainers.image.description="A mesh overlay router for containers, wire-compatible with Weave Net 2.8" \

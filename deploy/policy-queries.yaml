@@ -122,7 +122,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: weave-queries
-          image: "weave-py:0.4.0"
+          image: "weave-py:0.5.0"
           imagePullPolicy: IfNotPresent
           args: [queries]
           env: [{name: WEAVE_HTTP_ADDR, value: /run/weave/weaver.sock}]

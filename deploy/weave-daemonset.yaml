@@ -217,7 +217,7 @@ spec:
       initContainers:
         # Loads kernel modules, writes sysctls, and installs the CNI plugin and its configuration.
         - name: weave-init
-          image: "weave-py:0.4.0"
+          image: "weave-py:0.5.0"
           imagePullPolicy: IfNotPresent
           args: [init]
           env:
@@ -238,7 +238,7 @@ spec:
             - {name: xtables-lock, mountPath: /run/xtables.lock}
       containers:
         - name: weave
-          image: "weave-py:0.4.0"
+          image: "weave-py:0.5.0"
           imagePullPolicy: IfNotPresent
           env:
             - name: HOSTNAME
@@ -283,7 +283,7 @@ spec:
             - {name: tun, mountPath: /dev/net/tun}
             - {name: xtables-lock, mountPath: /run/xtables.lock}
         - name: weave-npc
-          image: "weave-py:0.4.0"
+          image: "weave-py:0.5.0"
           imagePullPolicy: IfNotPresent
           command: [weave-npc]
           env:

@@ -4,7 +4,7 @@ import os
 import sys
 
 # The only source of the version: script/generate copies it.
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 # A wheel has our other top-level packages in `_lib` (see setup.py), because their names are generic and `dns` is also
 # dnspython's. A checkout has them next to this package.

@@ -3,7 +3,7 @@
 # in force until Weave Net enforces the policies, and the DaemonSet of policy.yaml then removes them.
 resources: [weave-net.yaml, policy.yaml]
 images:
-  - {name: weave-py, newName: weave-py, newTag: 0.4.0}
+  - {name: weave-py, newName: weave-py, newTag: 0.5.0}
 patches:
   - target: {kind: DaemonSet, name: weave-net}
     patch: |

@@ -27,7 +27,7 @@ items:
       containers:
         - &container
           name: main
-          image: weave-py:0.4.0
+          image: weave-py:0.5.0
           command: [sleep, infinity]
           resources: {requests: {cpu: 50m}}
           volumeMounts: [{name: programs, mountPath: /usr/local/sbin}]

@@ -17,7 +17,7 @@ CHECKOUT = Path(__file__).resolve().parents[2]
 FILES = Path(__file__).with_name("files")
 PREVIOUS_COMMIT = LATEST_RELEASE
 # The names under which every node has the images. The checkout's image has the name that manifest and chart default to.
-IMAGE = "weave-py:0.4.0"
+IMAGE = "weave-py:0.5.0"
 PREVIOUS_IMAGE = f"weave-py:{PREVIOUS_COMMIT}"
 TOOLS_IMAGE = "lab-tools:1"
 PAUSE_IMAGE = "lab-pause:1"
