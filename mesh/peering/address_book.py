@@ -14,6 +14,7 @@ from math import inf
 from typing import NamedTuple
 
 from mesh.base.context import Context
+from mesh.base.errors import PeerTimeoutError
 from mesh.base.names import PeerName
 from mesh.peering.discovery import Discovery, with_port
 from mesh.peering.remembered_peers import RememberedPeers
@@ -60,6 +61,8 @@ class LostConnection(NamedTuple):
     expires_at: float = 0.0
     # Why we close it, if it is still open when the new one is ready.
     reason: str = "replaced, since it did not answer"
+    # Its error, if we had dialled it and it has timed out.
+    timeout: str | None = None
 
 
 class AddressBook:
@@ -138,7 +141,9 @@ class AddressBook:
         if connection.ended_by_peer:
             self.remembered.on_ended_by_peer(connection.name)
         address = address or self.find_listening_address(connection)
-        self._lost[address] = LostConnection(connection.uid, bound, expires_at)
+        has_timed_out = connection.outbound and isinstance(connection.error, PeerTimeoutError)
+        timeout = str(connection.error) if has_timed_out else None
+        self._lost[address] = LostConnection(connection.uid, bound, expires_at, timeout=timeout)
 
     def on_local_address_lost(self, connection: Connection) -> None:
         """Plan to redial the peer of this connection, which does not know this host's new address."""

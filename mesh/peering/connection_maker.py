@@ -375,10 +375,12 @@ class ConnectionMaker:
         A connection outlives its target, as after `weave forget`, so a new target may have one already.
         """
         for address in sorted(addresses):
-            wait = self.book.addresses[address]
-            # A peer that had dialled us is discovered only after its connection has ended.
-            peer = self.discovery.get_peer(address) if self.book.lost_connection(address).uid else None
-            self._targets[address] = Target(address, now + wait, awaits_inbound=wait > 0, last_peer=peer)
+            wait, lost = self.book.addresses[address], self.book.lost_connection(address)
+            # A neighbour is discovered only after its connection has ended, so its target takes over how that ended.
+            peer = self.discovery.get_peer(address) if lost.uid else None
+            self._targets[address] = Target(
+                address, now + wait, awaits_inbound=wait > 0, last_error=lost.timeout, last_peer=peer
+            )
         for name, connection in self._router.connections.items():
             if connection.address in addresses and (target := self._target_of(connection)):
                 target.name, target.connected_at = name, connection.opened_at

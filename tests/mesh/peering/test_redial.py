@@ -146,3 +146,17 @@ def test_mesh_degree_refuses_neither_our_own_connections_nor_weave_net(outbound:
     connection, config = Mock(outbound=outbound, is_weave_net=not digests), MeshConfig(PeerName(1), "", mesh_degree=1)
     with nullcontext() if outbound or not digests else pytest.raises(MeshError, match="--mesh-degree"):
         check_room(connection, 10, config, LIMITS, relayed=True)
+
+
+def test_discovered_peer_keeps_the_error_of_its_timed_out_connection_while_it_is_redialled() -> None:
+    network = Network()
+    hub, *others = (network.add(number) for number in (1, 2, 3))
+    hub.connect(others)
+    assert network.clock.run(30, lambda: network.agree() and 3 in others[0].router.connections)
+    ((dialler, connection),) = (
+        (node, link) for node in others for link in node.router.connections.values() if link.outbound
+    )
+    connection.on_timeout()
+    assert network.clock.run(5, lambda: bool(list_states(dialler)), 0.0001)
+    ((state, error),) = list_states(dialler)
+    assert state in ("failed", "retrying") and "i/o timeout" in error
