@@ -66,6 +66,8 @@ class VxlanDataPath(ABC):
         self.kernel_thread = KernelThread(loop)
         # Called with the MTU of a peer that announces none, as its heartbeats show it.
         self.on_unannounced_mtu: Callable[[int], None] = lambda mtu: None
+        # The UDP ports of all links so far. Their devices are created later, and must be guarded from the start.
+        self.link_ports: set[int] = set()
         self._mesh_port = port
         self._links: dict[PeerName, FastForwarder] = {}
         self._timer: asyncio.TimerHandle | None = None
@@ -197,6 +199,7 @@ class FastForwarder:
         self._counters_at_start = LinkCounters()
         self._reply_polled_at = path.loop.time()
         self._socket = udp.connect_socket(params.local_address[0], remote, port)
+        path.link_ports.add(port)
         # Only heartbeats prove the path to a peer that answers no probes. Weave Net sends its frames to their source,
         # which a device takes from the route before Linux 6.0.
         self._has_device_heartbeats = not self.prober.can_probe and (

@@ -149,6 +149,7 @@ class Host:
         )
 
     def start(self) -> None:
+        self.link_ports: set[int] = set()
         self.forwarder = FastForwarder(self, self.params, self, KernelRoute(KernelPathKind.FAST), self.session)
         self.forwarder.confirm()
 

@@ -213,7 +213,8 @@ class DataPaths:
         return {host for path in self._vxlan for host in path.list_hosts()}
 
     def list_vxlan_ports(self) -> set[int]:
-        return {port for path in self._vxlan for port in path.list_ports()}
+        """Return the UDP ports at which the kernel accepts VXLAN, or is about to."""
+        return {port for path in self._vxlan for port in (*path.list_ports(), *path.link_ports)}
 
     def set_passwords(self, passwords: Sequence[bytes], holders: Collection[PeerName], *, encrypts: bool) -> None:
         """Accept these passwords from now on."""
