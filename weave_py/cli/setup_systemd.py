@@ -133,8 +133,8 @@ def find_router() -> Path:
         for directory in _HIDDEN:
             if path.is_relative_to(directory) or path.resolve().is_relative_to(directory):
                 raise CliError(
-                    f"the service cannot run {path}, since {directory} is hidden from it: install weave_py with the "
-                    "system's Python in /opt, for pipx with PIPX_HOME=/opt/pipx PIPX_BIN_DIR=/usr/local/bin"
+                    f"the service cannot run {path}, since {directory} is hidden from it: install weave_py and its "
+                    "Python in /opt, for pipx with PIPX_HOME=/opt/pipx PIPX_BIN_DIR=/usr/local/bin"
                 )
     if not program.is_file():
         raise CliError(f"{program} does not exist: install weave_py with pipx, or in a virtual environment")

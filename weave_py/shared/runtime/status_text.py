@@ -1,4 +1,4 @@
-"""Formats the status texts. Scripts parse them, so each byte matters (docs/upgrade.md). Sans-IO.
+"""Formats the status texts. Scripts parse them, so each byte matters (docs/limits.md). Sans-IO.
 
 Control characters in nicknames are escaped, since they could forge lines or control a terminal.
 """
