@@ -8,10 +8,11 @@ import pytest
 from lab.kubernetes.artifacts import IMAGE, PREVIOUS_COMMIT, PREVIOUS_IMAGE
 from lab.kubernetes.cluster import TIMEOUT_S, Cluster
 from lab.kubernetes.connectivity import await_connectivity, start_web_pods
+from lab.kubernetes.node import Node
 from lab.kubernetes.product import CHART, DAEMONSET, await_network
 from lab.releases import find_missing_source
 from lab.router import wait_until
-from tests.kubernetes.updates import BROKEN, count_restarts, fill_node, list_router_pods, list_workloads
+from tests.kubernetes.updates import BROKEN, count_restarts, fill_node, limit_pods, list_router_pods, list_workloads
 
 pytestmark = pytest.mark.timeout(1200)
 
@@ -22,8 +23,9 @@ def list_images(cluster: Cluster) -> list[str]:
     return [pod["spec"]["containers"][0]["image"] for pod in pods]
 
 
+@pytest.mark.parametrize("fill", [fill_node, limit_pods], ids=["no CPU time left", "limit of pods"])
 def test_upgrade_stops_at_one_node_if_it_is_broken_evicts_no_pod_and_rolls_back(
-    start_cluster: Callable[..., Cluster],
+    start_cluster: Callable[..., Cluster], fill: Callable[[Cluster, Node], None]
 ) -> None:
     if missing := find_missing_source(PREVIOUS_COMMIT):
         pytest.skip(missing)
@@ -32,7 +34,7 @@ def test_upgrade_stops_at_one_node_if_it_is_broken_evicts_no_pod_and_rolls_back(
     cluster.helm("install", "weave-net", str(cluster.artifacts.previous / CHART), previous_tag)
     await_network(cluster)
     pods = start_web_pods(cluster, "default")
-    fill_node(cluster, cluster.nodes[1])
+    fill(cluster, cluster.nodes[1])
     cluster.await_rollout(DAEMONSET)
     workloads = list_workloads(cluster)
 

@@ -113,6 +113,28 @@ A variable at its default is left out, so that applying the manifest again keeps
 {{- end }}
 
 {{/*
+Not empty if a node is at its limit of pods and lacks the label that says so, since its router is 0.4.0. A second pod
+would evict a workload there. All pods are listed only while such routers may run.
+*/}}
+{{- define "weave-net.hasUnlabelledFullNode" -}}
+{{- with include "weave-net.running" . | fromJson }}
+{{- $isUpdating := lt (dig "status" "updatedNumberScheduled" 0 . | int) (dig "status" "desiredNumberScheduled" 0 . | int) }}
+{{- if or $isUpdating (not (contains "WEAVE_STARTED_FILE" (toJson .spec))) }}
+{{- $counts := dict }}
+{{- range (lookup "v1" "Pod" "" "").items }}
+{{- if and .spec.nodeName (not (has .status.phase (list "Succeeded" "Failed"))) }}
+{{- $_ := set $counts .spec.nodeName (add1 (get $counts .spec.nodeName)) }}
+{{- end }}
+{{- end }}
+{{- range (lookup "v1" "Node" "" "").items }}
+{{- $limit := dig "status" "allocatable" "pods" 0 . | int }}
+{{- if and $limit (ge (get $counts .metadata.name | int) $limit) (not (dig "metadata" "labels" "weave.works/full" "" .)) }}true{{ end }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/*
 Not empty if this release owns an object. Arguments: the root, and the result of `lookup`.
 A kept CRD stays in the manifest while its feature is off: Helm 3 cannot roll back over an object that has left it.
 */}}

@@ -8,6 +8,8 @@
 {{- end }}
 {{- if kindIs "bool" .Values.updates.overlap }}
 {{- $overlap = .Values.updates.overlap }}
+{{- else if and $overlap (include "weave-net.hasUnlabelledFullNode" .) }}
+{{- $overlap = false }}
 {{- end }}
 {{- $policy := .Values.networkPolicy }}
 {{- $families := join "," .Values.ipam.families | replace "IPv" "" }}
