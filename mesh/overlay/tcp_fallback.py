@@ -48,7 +48,8 @@ _TICK_S = 0.25
 # The interval of decisions while relays serve all links without UDP.
 _IDLE_TICK_S = 1.0
 # How long a new link waits for UDP; and a link that fell silent, which took another second to notice.
-_PENDING_WAIT_S = 1.7
+# With the echoes, a new link works within 2 s, when a host that has just booted sends its last ARP request.
+_PENDING_WAIT_S = 0.7
 _SILENT_WAIT_S = 1.5
 # A new link then waits for this many echoes in turn, at most one in each tick. Sleeve needs two round trips.
 _PENDING_ECHOES = 3

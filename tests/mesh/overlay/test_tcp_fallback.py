@@ -30,6 +30,15 @@ def test_router_that_stalls_after_the_handshake_is_not_taken_for_blocked_udp(sta
     assert not any(host.router.failover.counts.total() or host.tcp.counts for host in sites.nodes.values())
 
 
+def test_new_link_without_udp_works_before_the_last_arp_request_of_a_first_contact():
+    sites = Sites(2)
+    sites.block_udp([1], [2])
+    # Names resolve from this moment on. Linux sends three requests, a second apart, and then fails the connection.
+    assert sites.clock.run(5, lambda: all(host.router.connections for host in sites.nodes.values()), 0.001)
+    sites.clock.run(1.75)
+    assert sites.keep_frames(1)
+
+
 @pytest.mark.release
 @pytest.mark.parametrize("blocked_later", [False, True], ids=["from the start", "while in use"])
 def test_host_without_udp_gets_frames_within_five_seconds_and_returns_to_udp(blocked_later):
