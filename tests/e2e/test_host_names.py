@@ -119,3 +119,14 @@ def test_short_names_are_those_of_hosts_and_no_query_loops(site: tuple[Machine, 
     for change in ("true", "systemctl stop weave"):
         shell(host, change)
         assert shell(host, look_up("nas")) == f"{NAS}\n"
+
+
+def test_service_that_starts_after_the_router_resolves_names_at_once(site: tuple[Machine, LanServer]) -> None:
+    host, _ = site
+    start_resolved(host)
+    shell(host, "weave init --nickname hub")
+    service = "[Service]\nType=oneshot\nExecStart=getent ahostsv4 hub\nStandardOutput=file:/run/resolved-at-boot\n"
+    host.write("/etc/systemd/system/early.service", f"[Unit]\nAfter=weave.service\n{service}")
+    shell(host, "systemctl add-wants multi-user.target early.service")
+    host.reboot()
+    assert shell(host, "cat /run/resolved-at-boot").startswith("10.32.0.1 ")

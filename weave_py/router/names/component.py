@@ -18,6 +18,7 @@ import time
 from collections.abc import Iterable
 from functools import partial
 from ipaddress import IPv4Address, IPv4Interface, ip_address, ip_network
+from typing import TYPE_CHECKING
 
 from dns.clients import HostNetworks
 from dns.resolv_conf import UpstreamServer
@@ -48,6 +49,9 @@ from weave_py.shared.runtime.metrics import MetricFamily
 from weave_py.shared.runtime.reconciler import Reconciler
 from weave_py.shared.runtime.timing import TIMING
 from weave_py.shared.store.store import Store, StoreError
+
+if TYPE_CHECKING:
+    from weave_py.router.names.resolved import ResolvedLink
 
 _LOOPBACK = "127.0.0.1"
 _VERSIONS_KEY = "dns families"
@@ -123,13 +127,14 @@ class DnsComponent(Component):
         if ipam is not None and not settings.names.upstream:
             self.service.zone.owns_address = partial(_is_in_range, ipam)
         self.service.open_sockets = keep_server_sockets
-        self._uses_resolved = settings.systemd_resolved
         self._list_away = router.states.list_away
         self._watchers = {} if networks is None else {"dns-scopes": networks.run}
+        self._resolved: ResolvedLink | None = None
         if settings.systemd_resolved:
-            from weave_py.router.names.resolved import ResolvedLink
+            from weave_py.router.names import resolved
 
-            self._watchers["dns-resolved"] = ResolvedLink(bridge, settings.names.domain, self.service, log).run
+            self._resolved = resolved.ResolvedLink(bridge, settings.names.domain, self.service, log)
+            self._watchers["dns-resolved"] = self._resolved.run
         exposure.serves_dns_at = self._may_listen_at
         if ipam is not None:
             ipam.on_released = self.service.release_addresses
@@ -157,6 +162,8 @@ class DnsComponent(Component):
             # Another server on Docker's bridge must not stop the router; a task logs it and retries.
             if self._fixed_address is not None and self.hosts is None:
                 raise StartError(str(error)) from error
+        if self._resolved is not None:
+            await self._resolved.start()
 
     def list_tasks(self) -> Tasks:
         tasks = dict(self._watchers)
@@ -189,7 +196,7 @@ class DnsComponent(Component):
 
     def report(self, detail: Detail) -> Report:
         report = self.service.report(entries=detail is Detail.FULL)
-        if self._uses_resolved:
+        if self._resolved is not None:
             own = (name.lower() for name, holder, _ in self.service.own_names() if holder == EXPOSED)
             if in_domain := [name for name in own if name.endswith(f".{self.service.domain.lower()}")]:
                 report["HostName"] = min(in_domain).rstrip(".")

@@ -7,6 +7,7 @@ Source: resolvectl(1); systemd-resolved.service(8), "Protocols and routing".
 """
 
 import asyncio
+import contextlib
 import logging
 import socket
 from collections.abc import Sequence
@@ -14,9 +15,10 @@ from collections.abc import Sequence
 from dns.authoritative import HOSTS_LABEL
 from dns.listener import Listener
 from dns.service import NameService
-from linux.errors import as_host_error
+from linux.errors import HostError, as_host_error
 from weave_py.router.bridge.firewall.dns_port import SERVER_PORT
 from weave_py.router.names.host_resolver import identify_resolved, is_resolved_listening, run_resolvectl
+from weave_py.router.names.sockets import list_waiting_hosts
 from weave_py.shared.runtime.reconciler import Reconciler
 from weave_py.shared.runtime.timing import TIMING
 
@@ -24,6 +26,8 @@ from weave_py.shared.runtime.timing import TIMING
 _ADDRESS = "127.0.0.1", SERVER_PORT
 _SERVER = "{}:{}".format(*_ADDRESS)
 _POLL_S = 2.0
+# A systemd-resolved that hangs delays the router's start no longer than this.
+_START_TIMEOUT_S = 3.0
 
 
 class ResolvedLink:
@@ -33,6 +37,13 @@ class ResolvedLink:
         self._bridge, self._domain, self._names, self._log = bridge, domain, names, log
         self._listener: Listener | None = None
         self._applied: object = None
+
+    async def start(self) -> None:
+        """Configure a new bridge before the services start that wait for the router. `run` reports any failure."""
+        # After a restart the settings are still there, and queries are waiting.
+        if _ADDRESS[0] not in list_waiting_hosts(SERVER_PORT):
+            with contextlib.suppress(HostError, OSError):
+                await asyncio.wait_for(self._update_link(), _START_TIMEOUT_S)
 
     async def run(self) -> None:
         link = Reconciler("dns-resolved", self._update_link, self._log, interval=_POLL_S, retry=TIMING.dns_retry)
