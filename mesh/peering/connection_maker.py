@@ -289,7 +289,8 @@ class ConnectionMaker:
 
     def _retry_restarting(self, target: Target) -> bool:
         """Dial again soon if the target's router is restarting, which is no failure. Return whether it is."""
-        if target.name is None or target.try_after is None or not self._router.awaited.has_said_goodbye(target.name):
+        name = target.name or target.last_peer
+        if name is None or target.try_after is None or not self._router.awaited.has_said_goodbye(name):
             return False
         target.state, target.last_error = TargetState.WAITING, None
         target.retry_now(self._scheduler.now() + self._timing.dial_window)
@@ -350,7 +351,7 @@ class ConnectionMaker:
         if added := self.book.addresses.keys() - self._targets.keys():
             self._add_targets(added, now)
         idle = [target for target in self._targets.values() if target.state is not TargetState.ATTEMPTING]
-        due = self._stagger_alternatives(list(self._update_states(idle, now)), now)
+        due = self._stagger_alternatives(list(self._update_states(now)), now)
         if self._router.density.degree is None:
             self._dial_due(due)
         else:
@@ -398,7 +399,7 @@ class ConnectionMaker:
         self._next_search += self._router.congestion_delay() / 2
         self._retry_waiting(self.book.search_addresses(self._targets))
 
-    def _update_states(self, targets: list[Target], now: float) -> Iterator[Target]:
+    def _update_states(self, now: float) -> Iterator[Target]:
         """Derive the state of each target from the connections, and yield those that are due."""
         connected = {connection.address for connection in self._router.all_connections() if not connection.punched}
         neighbours = {name: other for name, other in self._router.connections.items() if not other.punched}
@@ -410,7 +411,11 @@ class ConnectionMaker:
             is_inbound = address not in self.book.with_explicit_port and host_of(address) in inbound_hosts
             return is_inbound or address in dialled or (target is not None and target.name in neighbours)
 
-        for target in targets:
+        for target in self._targets.values():
+            if target.state is TargetState.ATTEMPTING:
+                # A dial cannot be cancelled. One that NAT drops outlasts the peer's own by seconds.
+                target.is_spare |= target.address not in self.book.addresses or is_served(target.address)
+                continue
             # A name may stand for several hosts, which meet at its first address. That one is therefore never given up.
             first, *others = self.book.list_alternatives(target.address)
             target.is_spare = bool(others) and any(map(is_served, (first, *others)))

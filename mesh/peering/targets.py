@@ -42,11 +42,11 @@ class Target:
     failures: int = 0
     backoff_until: float = 0.0
     quiet: bool = False
-    # Whether another address of its name is connected. Its failures are then not reported.
+    # Whether another address of its name is connected, or its attempt has become needless. Failures are not reported.
     is_spare: bool = False
     # The peer that last answered at this address.
     name: PeerName | None = None
-    # The peer that was last connected, also by dialling us from this host. Only diagnoses use it.
+    # The peer that was last connected, also by dialling us from this host. It does not suspend the target.
     last_peer: PeerName | None = None
     # Whether a relay has ever reached its peer.
     was_relayed: bool = False

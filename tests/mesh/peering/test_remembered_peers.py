@@ -6,6 +6,7 @@ import pytest
 
 from mesh.base.config import Limits
 from mesh.base.timing import TIMING
+from mesh.peering.address_book import DirectPeer
 from tests.mesh.nat.sites import Nat, Sites
 from tests.mesh.sim import Network
 
@@ -186,3 +187,21 @@ def test_stranger_without_the_password_is_not_admitted_at_a_remembered_address()
     stranger = network.add(2)
     network.clock.run(LONGEST_PAUSE_S)
     assert not stranger.router.connections and not list_dialled(network.nodes[1])
+
+
+@pytest.mark.parametrize("is_given", [False, True], ids=["remembered", "given"])
+@pytest.mark.parametrize("pause", range(8, 13))
+def test_unanswered_dial_is_not_reported_once_the_peer_behind_nat_has_connected(pause, is_given):
+    network = Sites()
+    hub, laptop = restore_memory(network.add_host(**PASSWORD)), network.add_host(Nat.PORT_PRESERVING, **PASSWORD)
+    maker = hub.router.connection_maker
+    laptop.join(hub)
+    network.clock.run(10)
+    if is_given:
+        maker.add_direct_peers([DirectPeer(laptop.gateway.host, (f"{laptop.gateway.host}:6783",), False)])
+    laptop.die()
+    network.clock.run(pause)
+    network.restart(laptop, **PASSWORD).join(hub)
+    assert network.clock.run(5, lambda: bool(hub.router.connections), 0.01)
+    network.clock.run(2 * TIMING.evaluation_delay.base)
+    assert not network.clock.run(10, lambda: any(maker.status_rows(str)), 0.05)
