@@ -35,7 +35,7 @@ from mesh.nat.association import Association, Attempt, Endpoint
 from mesh.nat.interfaces import Address, TraversingRouter
 from mesh.nat.own_addresses import OwnAddresses
 from mesh.nat.rendezvous import choose_rendezvous, send_on_connection
-from mesh.nat.status import SAME_NAT_REASON
+from mesh.nat.status import PUNCHING_REASON, SAME_NAT_REASON
 from mesh.nat.wire import Description, MessageKind, Refusal
 from mesh.session.connection import Connection
 
@@ -156,7 +156,7 @@ class HolePunching:
         if has_left_nat or (degree is not None and len(self._router.neighbours) >= degree):
             return ""
         reason = "" if state is None else state.reason
-        return reason or ("hole punching is in progress" if name in self._attempts or name in self._links else "")
+        return reason or (PUNCHING_REASON if name in self._attempts or name in self._links else "")
 
     # --- choosing peers ---
 

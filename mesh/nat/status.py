@@ -4,6 +4,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 SAME_NAT_REASON = "both hosts are behind this NAT"
+PUNCHING_REASON = "hole punching is in progress"
 TRANSLATED_REASON = "no fastdp: the link crosses NAT"
 
 

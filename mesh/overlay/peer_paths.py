@@ -84,7 +84,7 @@ class _PathDescriber:
         path = path._replace(targets=tuple(row.address for row in targets))
         # Without discovery, only the given peers are expected to have links.
         nat_reason = router.nat.explain_missing_link(peer) if target or router.config.discovery else ""
-        reason = nat_reason or _explain_failure(target)
+        reason = "" if router.connection_maker.discovery.is_new(peer) else nat_reason or _explain_failure(target)
         return path._replace(reason=reason, address=target.address if target else "", across_nat=bool(nat_reason))
 
     def _explain_unused_link(self, connection: Connection) -> str:

@@ -24,12 +24,22 @@ class Discovery:
         self._connections, self._topology, self._config = router.connections, router.topology, router.config
         self._neighbours, self._density, self._awaited = router.neighbours, router.density, router.awaited
         self._routes = router.routes
-        _, self._rng, self._timing, self._limits, _ = context
+        self._scheduler, self._rng, self._timing, self._limits, _ = context
         # With a limited degree: the peer for which each discovered address was chosen.
         self.chosen: dict[str, PeerName] = {}
         self._found: dict[str, PeerName] = {}
         # The hosts at which each incarnation was found, by its name and UID.
         self._hosts: dict[tuple[PeerName, int], tuple[str, ...]] = {}
+        # When a search has first found each incarnation. A sparse mesh does not record that.
+        self._first_seen: dict[tuple[PeerName, int], float] = {}
+
+    def is_new(self, name: PeerName) -> bool:
+        """Whether a peer's router is so new that its own dial or hole punching may still bring a link."""
+        entry, now = self._topology.get(name), self._scheduler.now()
+        if entry is None or not self._first_seen:
+            return False
+        setup = self._timing.inbound_wait.for_peers(len(self._topology)) + self._timing.dial_timeout
+        return now - self._first_seen.get((name, entry.uid), now) < setup
 
     def get_peer(self, address: str) -> PeerName | None:
         """The peer for which the last search has found an address."""
@@ -39,6 +49,8 @@ class Discovery:
         """The addresses to dial, each with the seconds for which to wait for an inbound connection first."""
         unconnected = self._topology.names() - self._connections.keys() - {self._config.name}
         self._found = {}
+        entries, now = () if self._density.is_sparse else self._topology.entries(), self._scheduler.now()
+        self._first_seen = {(key := (entry.name, entry.uid)): self._first_seen.get(key, now) for entry in entries}
         if not unconnected:
             return {}
         if self._density.degree is not None:

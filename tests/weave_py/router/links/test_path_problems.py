@@ -149,3 +149,33 @@ def test_public_address_kind_of_nat_and_ports_are_shown_without_a_finding(nat, k
 @pytest.mark.parametrize("nat", [{"BehindNAT": None}, {"BehindNAT": False, "PublicAddresses": ["10.0.0.1"]}])
 def test_host_within_a_private_network_gets_no_lines(nat):
     assert examine(make_report(ESTABLISHED, **nat))["Network"] == []
+
+
+def examine_node(node):
+    """Examine a simulated router, with the sections that its mesh monitor would add."""
+    maker = node.router.connection_maker
+    targets = {at: {"Peer": "", "NickName": "", "Given": at in maker.direct_addresses} for at in maker.list_errors()}
+    report = build_report(read_status(node.router, str), build_sections(node.router), "")
+    report |= {"FailedTargets": targets, "Converging": True}
+    return [finding["What"] for finding in examine(report)["Findings"]]
+
+
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("pause", [1, 8])
+@pytest.mark.parametrize("rebooted", ["office", "neighbour", "laptop"])
+def test_host_behind_nat_that_returns_causes_no_finding_while_its_links_form(rebooted, pause, seed):
+    sites = Sites(seed)
+    hub, office, laptop = sites.start_star(Nat.PORT_PRESERVING, Nat.PORT_PRESERVING)
+    neighbour, cloud = sites.add_host(beside=office), sites.add_host()
+    for node in neighbour, cloud:
+        node.join(hub)
+    sites.clock.run(60)
+    node = {"office": office, "neighbour": neighbour, "laptop": laptop}[rebooted]
+    node.router.say_goodbye()
+    sites.clock.run(0.1)
+    node.die()
+    sites.clock.run(pause)
+    sites.restart(node).join(hub)
+    for _ in range(60):
+        sites.clock.run(0.2)
+        assert [what for each in sites.nodes.values() for what in examine_node(each)] == []

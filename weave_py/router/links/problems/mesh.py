@@ -10,6 +10,7 @@ from ipaddress import ip_address, ip_network
 from typing import TYPE_CHECKING
 
 from mesh.base.names import host_of
+from mesh.base.status import NOT_DIALLED
 from weave_py.router.links.problems.failures import (
     CLOSED_BY_PEER,
     CONNECTION_FAILED,
@@ -169,6 +170,8 @@ def find_failed_connections(host: CheckedHost) -> Iterator[Finding]:
             # Other findings report these two.
             if problem is None or problem in (PEER_NAME_COLLISION, OWN_KEY_REVOKED):
                 continue
+            if (while_dialling or NOT_DIALLED in error) and _is_unsettled(host, address, path):
+                continue
             # A peer behind NAT cannot be dialled, which is no error while a relay reaches it.
             if while_dialling and address in behind_nat:
                 continue
@@ -180,6 +183,14 @@ def find_failed_connections(host: CheckedHost) -> Iterator[Finding]:
         # A path has no reason while its link is being set up.
         elif row["State"] == "pending" and (path is None or path["Reason"]):
             yield CONNECTION_PENDING.describe(address, peer=info.split()[-1]).about(Fault.PATH, peers)
+
+
+def _is_unsettled(host: CheckedHost, address: str, path: PathReport | None) -> bool:
+    """Whether a discovered address belongs to no peer that lacks a link, except while it restarts or connects."""
+    target = host.sections.get("FailedTargets", {}).get(address)
+    if target is None or target["Given"]:
+        return False
+    return path is None or path["Connected"] or not path["Reason"] or path["Peer"] in host.sections.get("Excused", ())
 
 
 def _identify_target(host: CheckedHost, address: str) -> dict[str, str]:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 from mesh.base.names import host_of
 from mesh.base.underlay import is_public
 from mesh.failover.status import LOSSY, STALLED_REASON
-from mesh.nat.status import SAME_NAT_REASON
+from mesh.nat.status import PUNCHING_REASON, SAME_NAT_REASON
 from weave_py.shared.runtime.check import CheckedHost
 from weave_py.shared.runtime.finding import Fault, Finding, Severity, abbreviate_names
 from weave_py.shared.runtime.problems import ProblemType
@@ -148,7 +148,8 @@ def find_blocked_udp(host: CheckedHost) -> Iterator[Finding]:
 
 def find_nat_relays(host: CheckedHost) -> Iterator[Finding]:
     """Report peers that are relayed because NAT traversal has found no direct link."""
-    paths = [path for path in _list_paths(host) if path["Kind"] == "relayed" and path["AcrossNAT"]]
+    relayed = (path for path in _list_paths(host) if path["Kind"] == "relayed")
+    paths = [path for path in relayed if path["AcrossNAT"] and path["Reason"] not in ("", PUNCHING_REASON)]
     forward = f"for a direct link, forward TCP and UDP {host.sections['Router']['Port']} on the gateway of either host"
     for same_nat, remedy, key in ((False, forward, "nat relays"), (True, _HAIRPIN_REMEDY, "same nat relays")):
         if group := [path for path in paths if (SAME_NAT_REASON in path["Reason"]) == same_nat]:
