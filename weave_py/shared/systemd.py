@@ -111,7 +111,9 @@ def would_start_service(path: str, socket_unit: str, service: str) -> bool:
     It would also while the service is stopping, since the connection waits in systemd's socket. False if systemd does
     not answer.
     """
-    units = _show_units(socket_unit, service) if SYSTEMD_RUN_DIR.is_dir() and os.path.exists(path) else []
+    if not (SYSTEMD_RUN_DIR.is_dir() and os.path.exists(path)):
+        return False
+    units = _show_properties("ActiveState,Listen", socket_unit, service)
     if len(units) != 2:
         return False
     listens = (line.removeprefix("Listen=").rpartition(" (")[0] for line in units[0] if line.startswith("Listen="))
@@ -128,9 +130,14 @@ def _count_listeners(path: str) -> int:
     return sum(os.path.basename(name) == os.path.basename(real) and os.path.realpath(name) == real for name in names)
 
 
-def _show_units(*names: str) -> list[list[str]]:
-    """Return the lines with each unit's state and sockets; nothing if systemd does not answer."""
-    command = ("systemctl", "show", "--property=ActiveState,Listen", *names)
+def is_shutting_down() -> bool:
+    """Return whether systemd stops this service for a reboot or a power-off. Blocks."""
+    return is_service() and _show_properties("SystemState") == [["SystemState=stopping"]]
+
+
+def _show_properties(properties: str, *units: str) -> list[list[str]]:
+    """Return the lines with each unit's properties, or with systemd's own; nothing if it does not answer."""
+    command = ("systemctl", "show", f"--property={properties}", *units)
     # systemctl would report its own exit as the router's.
     environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
     try:

@@ -25,6 +25,7 @@ from weave_py.hosts.routes.offers import CHANNEL, OfferCodec, OfferReplica, Offe
 from weave_py.hosts.routes.targets import DEFAULT_ROUTES, EXIT, Prefix, get_prefix
 from weave_py.router.bridge.firewall.plan import MeshRoutes
 from weave_py.router.daemon.core import Core
+from weave_py.shared import systemd
 from weave_py.shared.runtime.component import Component, Detail, OpenChannel, Report, Tasks
 from weave_py.shared.runtime.metrics import MetricFamily, gauge
 from weave_py.shared.runtime.reconciler import Reconciler
@@ -43,6 +44,9 @@ _POLL_S = 0.5
 # A gateway's new router that has sent no offer for this long has none.
 _OFFER_WAIT_S = 40.0
 _STORE_SETTLE_S = 0.2
+# A gateway that shuts down forwards for this long after it has told its clients.
+_HANDOVER_S = 0.5
+_SHUT_DOWN = "the gateway has been shut down"
 
 
 async def _resolve_directly(host: str) -> list[str]:
@@ -127,6 +131,12 @@ class MeshRouting(Component):
             self._kernel.close()
         with contextlib.suppress(StoreError):
             await self._store_offers()
+        if len(self.requests) > 0 and await asyncio.to_thread(systemd.is_shutting_down):
+            # Clients would take our goodbye for a restart, and wait seconds before they use a standby.
+            offer = gateway.build_offer(self.requests, self.list_addresses(), "", self.view, _SHUT_DOWN)
+            self.table.set_offer(self._ourself, offer)
+            self._replica.publish(offer)
+            await asyncio.sleep(_HANDOVER_S)
 
     def _on_offers_changed(self) -> None:
         self._reconciler.wake()
