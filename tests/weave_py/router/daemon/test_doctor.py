@@ -632,6 +632,17 @@ def test_silent_router_is_not_taken_for_another_program(monkeypatch: pytest.Monk
     assert finding.what == "a router (pid 42) holds tcp port 6783, but does not answer at 127.0.0.1:6784"
 
 
+@pytest.mark.parametrize(("owners", "codes"), [(["1"], []), (["1", "42"], ["router-not-answering"])])
+def test_socket_that_systemd_keeps_for_the_router_is_not_in_use(
+    owners: list[str], codes: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ports, "_find_listener", lambda protocol, number: 7 if number == 6783 else None)
+    monkeypatch.setattr(ports, "glob", Mock(iglob=lambda pattern: [f"/proc/{pid}/fd/9" for pid in owners]))
+    monkeypatch.setattr(ports, "os", Mock(wraps=os, readlink=lambda path: "socket:[7]"))
+    monkeypatch.setattr(ports, "is_router_process", lambda pid: pid == "42")
+    assert [finding.code for finding in ports.find_used_ports(CheckedHost())] == codes
+
+
 def test_taken_status_port_is_reported_with_its_own_setting(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ports, "_find_listener", lambda protocol, number: 7 if number == 6782 else None)
     monkeypatch.setattr(ports, "_find_owner", lambda inode: str(os.getpid()))

@@ -15,6 +15,7 @@ from weave_py.shared.runtime.finding import Finding, Severity
 from weave_py.shared.runtime.problems import ProblemType
 from weave_py.shared.runtime.router_process import is_router_process
 
+_INIT = "1"
 ROUTER_NOT_ANSWERING = ProblemType(
     "router-not-answering",
     "ports",
@@ -51,6 +52,9 @@ def find_used_ports(host: CheckedHost) -> Iterator[Finding]:
         if is_router_process(pid):
             yield ROUTER_NOT_ANSWERING.describe(pid, protocol=protocol, number=number, control=host.control)
             return
+        # systemd keeps the mesh's sockets for the next router.
+        if pid == _INIT and number == host.port:
+            continue
         yield PORT_IN_USE.describe(
             f"{protocol} {number}", protocol=protocol, number=number, owner=_describe_owner(pid), setting=setting
         )
@@ -62,12 +66,13 @@ def _find_listener(protocol: str, number: int) -> int | None:
 
 
 def _find_owner(inode: int) -> str:
-    """Return the pid of the process that has the socket open; empty if none is visible."""
+    """Return the pid of the process that has the socket open, if possible not systemd's; empty if none is visible."""
+    owner = ""
     for path in glob.iglob("/proc/[0-9]*/fd/*"):
         with contextlib.suppress(OSError):
-            if os.readlink(path) == f"socket:[{inode}]":
-                return path.split("/")[2]
-    return ""
+            if os.readlink(path) == f"socket:[{inode}]" and (owner := path.split("/")[2]) != _INIT:
+                break
+    return owner
 
 
 def _describe_owner(pid: str) -> str:
