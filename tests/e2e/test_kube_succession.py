@@ -3,7 +3,7 @@
 import os
 import sys
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 
 import pytest
@@ -27,6 +27,13 @@ import threading
 from weave_py.programs.kube import main
 from weave_py.router.daemon import process
 process.run_router = lambda *arguments, **options: threading.Event().wait()
+main()
+"""
+# Its start may take longer on a busy machine.
+PATIENT_ROUTER = """
+from weave_py.programs.kube import main
+from weave_py.shared.runtime import waiting
+waiting._START_S = 60
 main()
 """
 
@@ -65,7 +72,8 @@ def test_old_router_stands_by_with_only_the_kept_descriptors_until_its_pod_is_de
     await_ready(new)
     node.await_line("Standing by")
     descriptors = f"/proc/{node.old.pid}/fd"
-    wait_until("it has only those", lambda: len(os.listdir(descriptors)) == 3 + len(objects), SOON)
+    # Beside the objects, it has the standard streams and the listener of the HTTP API.
+    wait_until("it has only those", lambda: len(os.listdir(descriptors)) == 4 + len(objects), SOON)
     assert node.old.stop() == 0
     assert node.identify() == objects and new.request("GET", "/status?ready").text == "ready\n"
 
@@ -89,6 +97,31 @@ def test_router_that_stands_by_does_not_occupy_a_changed_address(node):
     new = node.start_successor(EXTRA_ARGS="--name 0a:00:00:00:00:01 --host 10.99.0.1")
     wait_until("the startup probe passes", lambda: node.started.exists() or new.has_exited(), SOON)
     assert "tcp 10.99.0.1:6783" in node.identify()
+
+
+def test_router_that_stands_by_does_not_occupy_a_changed_http_address(node):
+    new = node.start_successor(WEAVE_HTTP_ADDR="0.0.0.0:6784")
+    wait_until("the startup probe passes", lambda: node.started.exists() or new.has_exited(), SOON)
+    assert not new.has_exited()
+
+
+def test_readiness_probes_pass_throughout_a_takeover(tmp_path):
+    started = tmp_path / "started"
+    with cluster(ipam=RANGE) as testbed, kubernetes(testbed, testbed.directory) as kube, ExitStack() as stack:
+        for number in (1, 2):
+            kube.add(number)
+        _, old = (kube.start(number) for number in (1, 2))
+        stack.callback(old.stop, kill=True)
+        await_ready(old)
+        kube.start(2, wait=False, program=(sys.executable, "-c", PATIENT_ROUTER), WEAVE_STARTED_FILE=str(started))
+
+        def probe():
+            # The old router closes a connection whose request has not arrived yet.
+            with suppress(ConnectionResetError):
+                assert old.request("GET", "/status?ready", timeout=SOON).text == "ready\n"
+            return started.exists()
+
+        wait_until("the startup probe passes", probe, SOON, interval=0.02)
 
 
 def test_cluster_is_read_while_the_old_router_runs(node):

@@ -56,6 +56,7 @@ from weave_py.shared.runtime.daemon import Daemon
 from weave_py.shared.runtime.metrics import MetricFamily, gauge
 from weave_py.shared.runtime.problems import Problem
 from weave_py.shared.runtime.supervisor import Supervisor
+from weave_py.shared.runtime.waiting import await_start
 
 _REASON = "PolicyRefused"
 
@@ -121,6 +122,7 @@ class Standby:
             observe=self.metrics.observe,
         )
         self.cluster = ClusterWatch(client, self.controller, settings, log)
+        self.listener = HttpListener(settings.metrics_address, self.controller, self.metrics, log)
         self.has_ended = False
 
     def take_tasks(self, on_compiled: Callable[[], None]) -> Tasks:
@@ -146,13 +148,14 @@ def assemble(
 ) -> Daemon:
     """End the standby, and return the daemon."""
     standby.has_ended = True
-    daemon, controller, cluster, metrics = standby.daemon, standby.controller, standby.cluster, standby.metrics
+    daemon, controller, cluster = standby.daemon, standby.controller, standby.cluster
     options = controller.options
     controller.admitted.load(files.admitted)
     node = NodeMonitor(controller, options, settings.hook, log)
     if settings.json_denials:
         node.json_denials = JsonDenials(settings.node_name, settings.json_denials)
     names = _create_egress_names(settings, client, controller, files.dns_aliases, log)
+    standby.listener.names = names
     recorder = None
     if settings.counts_flows:
         recorder = FlowRecorder(controller, options, files.flow_history, names.find_names, log, cluster.measure_pod_lag)
@@ -173,7 +176,9 @@ def assemble(
         cluster,
         unenforced,
         FlowRecording(recorder) if recorder else None,
-        NpcListeners(server, settings.metrics_address, controller, names, metrics, log),
+        # The port is closed last, since a successor binds its control socket as soon as the port is free.
+        standby.listener,
+        ControlListener(server),
     )
     return daemon
 
@@ -382,35 +387,39 @@ class FlowRecording(Component):
         return list_flow_families(self._recorder.history)
 
 
-class NpcListeners(Component):
-    """The control socket, and the HTTP listener at `address` for metrics and readiness."""
+class ControlListener(Component):
+    """The control socket."""
 
-    def __init__(
-        self,
-        server: ControlServer,
-        address: str,
-        controller: Controller,
-        names: EgressNames,
-        metrics: NpcMetrics,
-        log: logging.Logger,
-    ) -> None:
+    def __init__(self, server: ControlServer) -> None:
         self._server = server
-        self._address = address
-        self._controller = controller
-        self._names = names
-        self._metrics = metrics
-        self._log = log
-        self._http_server: HttpServer | None = None
 
     async def start(self) -> None:
         """Raises OSError."""
         await self._server.start()
-        if self._address:
+
+    async def stop(self) -> None:
+        await self._server.stop()
+
+
+class HttpListener(Component):
+    """The listener at `address` for metrics and readiness. It may start before the other components."""
+
+    def __init__(self, address: str, controller: Controller, metrics: NpcMetrics, log: logging.Logger) -> None:
+        self._address = address
+        self._controller = controller
+        self._metrics = metrics
+        self._log = log
+        self._http_server: HttpServer | None = None
+        self._started_at = 0.0
+        self.names: EgressNames | None = None
+
+    async def start(self) -> None:
+        """Raises OSError."""
+        if self._address and self._http_server is None:
+            self._started_at = time.monotonic()
             self._http_server = await listen(self._make_routes(), self._address, self._log)
 
     async def stop(self) -> None:
-        # The port is closed last, since a successor binds its control socket as soon as the port is free.
-        await self._server.stop()
         if self._http_server is not None:
             await self._http_server.cleanup()
 
@@ -424,8 +433,10 @@ class NpcListeners(Component):
     async def _get_metrics(self, request: Request) -> Response:
         # A readiness probe asks in this form, which a predecessor that holds the port answers too, even Weave Net's.
         if request.target.endswith("?ready"):
+            await await_start(lambda: self._controller.ready, self._started_at)
             return await self._get_readiness(request)
-        await self._names.collect_counts()
+        if self.names is not None:
+            await self.names.collect_counts()
         return Response(self._metrics.render(), kind=CONTENT_TYPE)
 
     async def _get_health(self, request: Request) -> Response:

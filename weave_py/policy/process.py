@@ -16,7 +16,7 @@ import os
 import signal
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import uvloop
@@ -96,7 +96,7 @@ async def _run_daemon(
             # On another plugin's network, the model depends on an extension, which starts only after the wait.
             if predecessor.is_running() and not settings.standalone:
                 supervisor.start_tasks(standby.take_tasks(lambda: _mark_started(settings, is_started=True)))
-            await run_until_first_ends(predecessor.wait(), stop.wait())
+            await run_until_first_ends(predecessor.wait(standby.listener.start), stop.wait())
             # After a signal the predecessor may still run, and must keep its control socket.
             if not stop.is_set():
                 files = await asyncio.to_thread(takeover.take_files)
@@ -167,16 +167,25 @@ class _Predecessor:
     def is_running(self) -> bool:
         return any(is_taken() for is_taken, _, _ in self._signs)
 
-    async def wait(self) -> None:
-        """Return once it has ended, and this process has the lock. Raises OSError."""
-        deadline = time.monotonic() + _PREDECESSOR_TIMEOUT_S
-        for is_taken, address, flag in self._signs:
-            if is_taken():
-                self._log.info("Waiting for the program that listens on %s to end", address)
-            while is_taken():
-                if time.monotonic() >= deadline:
-                    raise OSError(f"another program listens on {address}: end it, or change {flag}")
-                await asyncio.sleep(_PREDECESSOR_POLL_S)
+    async def wait(self, take_port: Callable[[], Awaitable[None]]) -> None:
+        """Return once it has ended, and this process has the lock. Raises OSError.
+
+        The port is taken as soon as a predecessor has closed it, since the kubelet goes on probing both pods there.
+        """
+        deadline, (port, lock) = time.monotonic() + _PREDECESSOR_TIMEOUT_S, self._signs
+        if await self._await_free(*port, deadline):
+            await take_port()
+        await self._await_free(*lock, deadline)
+
+    async def _await_free(self, is_taken: Callable[[], bool], address: str, flag: str, deadline: float) -> bool:
+        """Return whether there was a wait. Raises OSError."""
+        if was_taken := is_taken():
+            self._log.info("Waiting for the program that listens on %s to end", address)
+        while is_taken():
+            if time.monotonic() >= deadline:
+                raise OSError(f"another program listens on {address}: end it, or change {flag}")
+            await asyncio.sleep(_PREDECESSOR_POLL_S)
+        return was_taken
 
 
 def _locate_lock(settings: NpcSettings) -> Path:

@@ -1,13 +1,16 @@
 """weave-npc as a process: it follows the cluster, keeps the rules whatever happens to it or to the API server, repairs
 what others change, reports problems, and lets no pod start before its rules are in force."""
 
+import fcntl
 import json
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -16,6 +19,7 @@ import pytest
 
 from lab.net import run
 from lab.router import wait_until
+from linux.netns import run_in_namespace
 from tests.weave_py.policy.cases import api_pod, policy
 from tests.weave_py.policy.churn import assert_undisturbed, load
 from tests.weave_py.policy.daemons import ALLOWED_CLIENT, DENIED_CLIENT, SERVER, Daemon, daemons, judged, nft, reaches
@@ -331,6 +335,25 @@ def test_successor_lists_and_compiles_while_its_predecessor_enforces(
         finally:
             successor.stop()
             started.unlink(missing_ok=True)
+
+
+def test_probe_between_a_predecessors_closed_port_and_its_exit_passes(place: Site, api: tuple[ApiServer, str]) -> None:
+    with daemons(place, api[1], nodes=["n1"]) as (running,), ThreadPoolExecutor() as pool:
+        running.stop()
+        successor = Daemon(place, "n1", api[1], Path(running.socket).parent)
+        patient = "from weave_py.shared.runtime import waiting; waiting._START_S = 60"
+        successor.program = ("-c", f"{patient}; from weave_py.programs.npc import main; main()")
+        try:
+            with Path(running.socket).with_suffix(".lock").open("w") as lock:
+                fcntl.lockf(lock, fcntl.LOCK_EX)
+                with run_in_namespace(f"/run/netns/{place.hosts['n1']}", lambda: socket.create_server(("", 6781))):
+                    successor.start(wait=False)
+                    wait_until("it waits", lambda: "listens on :6781" in successor.log, 60)
+                wait_until("it has the port", lambda: successor.fetch("/readyz")[0] == 503, 10)
+                probe = pool.submit(successor.fetch, "/metrics?ready")
+            assert probe.result() == (200, "ok\n")
+        finally:
+            successor.stop()
 
 
 def test_successor_that_cannot_list_does_not_count_as_started(

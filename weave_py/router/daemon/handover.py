@@ -38,7 +38,7 @@ def compute_scope(settings: Settings) -> str:
     namespace = os.stat("/proc/self/ns/net").st_ino
     sockets = settings.host, settings.port, settings.router_mark, settings.no_dns, settings.dns_address
     devices = settings.bridge, settings.fastdp, settings.flow_cache
-    return f"{zlib.crc32(repr((namespace, *sockets, *devices)).encode()):08x}"
+    return f"{zlib.crc32(repr((namespace, *sockets, settings.http_address, *devices)).encode()):08x}"
 
 
 @contextlib.contextmanager

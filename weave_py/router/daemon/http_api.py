@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import logging
+import time
 from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
@@ -18,6 +19,7 @@ from weave_py.shared.http.server import HttpConnection, HttpServer
 from weave_py.shared.runtime.component import Component, Detail, Report
 from weave_py.shared.runtime.errors import StartError
 from weave_py.shared.runtime.metrics import MetricFamily, list_families
+from weave_py.shared.runtime.waiting import await_start
 
 _HTTP_STOP_TIMEOUT_S = 2.0
 # After a pause of zero, a scrape would go on before the tasks that peers' messages have woken.
@@ -89,6 +91,7 @@ class HttpApi(Component):
         self._log = log
         self._settings = settings
         self._servers: list[HttpServer] = []
+        self._started_at = 0.0
         self._ui_address = ""
         self._opening_ui = asyncio.Lock()
 
@@ -99,7 +102,10 @@ class HttpApi(Component):
         # This comes last, because `weave launch` and scripts take the first response here to mean that every socket
         # listens.
         address = self._settings.http_address
-        await self._open_listener(address, self._build_routes(read_only=False), "HTTP control messages")
+        self._started_at = time.monotonic()
+        # The kubelet probes a pod during a takeover too. On a host, a refusal tells commands that no router runs.
+        routes, is_probed = self._build_routes(read_only=False), self._readiness.stays_ready
+        await self._open_listener(address, routes, "HTTP control messages", is_kept=is_probed)
         if address and not is_local(address):
             self._log.warning("everybody who reaches %s can control this router: it has no password", address)
 
@@ -116,6 +122,7 @@ class HttpApi(Component):
     async def _show_status(self, request: Request) -> Response:
         # A pod's readiness probe asks in this form, which Weave Net answers too while it still has the port.
         if request.target.endswith("?ready"):
+            await await_start(lambda: not self._readiness.find_unready_reason(time.monotonic()), self._started_at)
             return await self._readiness.show_readiness(request)
         return await self._api.show_status("", request)
 
@@ -143,11 +150,11 @@ class HttpApi(Component):
         self._add_component_routes(routes, read_only)
         return routes
 
-    async def _open_listener(self, address: str, routes: HttpRoutes, purpose: str) -> None:
+    async def _open_listener(self, address: str, routes: HttpRoutes, purpose: str, *, is_kept: bool = False) -> None:
         if not address:
             return
         try:
-            self._servers.append(await server.listen(routes, address, self._log, self._policy))
+            self._servers.append(await server.listen(routes, address, self._log, self._policy, is_kept=is_kept))
         except (OSError, ValueError) as error:
             raise StartError(f"unable to listen for {purpose} on {address}: {error}") from error
         self._log.info("Listening for %s on %s", purpose, address)

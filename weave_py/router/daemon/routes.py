@@ -181,9 +181,14 @@ def _check_user(route: HttpRoute, policy: RequestPolicy[HttpConnection]) -> None
 
 
 async def listen(
-    routes: HttpRoutes, address: str, log: logging.Logger, policy: RequestPolicy[HttpConnection] | None = None
+    routes: HttpRoutes,
+    address: str,
+    log: logging.Logger,
+    policy: RequestPolicy[HttpConnection] | None = None,
+    *,
+    is_kept: bool = False,
 ) -> HttpServer:
     """Serve these routes on an address. Raises OSError, and ValueError for an invalid address."""
     server = create_server(routes, policy or RequestPolicy(), log)
-    await listeners.listen(server, address)
+    await listeners.listen(server, address, is_kept=is_kept)
     return server

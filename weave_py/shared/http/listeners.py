@@ -7,6 +7,7 @@ import socket
 import stat
 from ipaddress import ip_address
 
+from linux import descriptors
 from weave_py.shared.http.server import HttpServer
 
 _MAX_PORT = 65535
@@ -52,15 +53,21 @@ def split_address(address: str) -> tuple[str, int]:
     return host.strip("[]"), int(port)
 
 
-async def listen(server: HttpServer, address: str) -> None:
-    """Listen on `host:port` or on a unix socket's path. Raises OSError, and ValueError for an invalid address."""
+async def listen(server: HttpServer, address: str, *, is_kept: bool = False) -> None:
+    """Listen on `host:port` or on a unix socket's path. Raises OSError, and ValueError for an invalid address.
+
+    With `is_kept`, a socket on 127.0.0.1 outlives the router, so that requests wait for its successor.
+    """
     loop = asyncio.get_running_loop()
     if address.startswith("/"):
         # `create_unix_server` is avoided because it removes the file when it closes.
         server.add_listener(await loop.create_server(server, sock=open_unix_listener(address), backlog=_BACKLOG))
         return
     host, port = split_address(address)
-    if host == _LOOPBACK:
+    if host == _LOOPBACK and is_kept:
+        (sock,) = descriptors.keep_sockets("http", lambda: [_open_loopback_listener(port)])
+        opening = loop.create_server(server, sock=sock, backlog=_BACKLOG)
+    elif host == _LOOPBACK:
         opening = loop.create_server(server, sock=_open_loopback_listener(port), backlog=_BACKLOG)
     else:
         opening = loop.create_server(server, host or None, port, reuse_address=True, backlog=_BACKLOG)

@@ -2,7 +2,12 @@
 
 import asyncio
 import contextlib
+import time
 from collections.abc import Callable, Coroutine, Iterator
+
+# Of the 5 s that a pod's readiness probe allows, the rest is for the time that it has spent in the listener's queue.
+_START_S = 3.0
+_START_POLL_S = 0.05
 
 
 async def wait_for_event(event: asyncio.Event, timeout: float | None) -> None:
@@ -10,6 +15,15 @@ async def wait_for_event(event: asyncio.Event, timeout: float | None) -> None:
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(timeout):
             await event.wait()
+
+
+async def await_start(is_ready: Callable[[], bool], started_at: float) -> None:
+    """Return once a process is ready, or has had its time for that since the monotonic time `started_at`.
+
+    A pod's readiness probe can arrive just after a takeover, and each one that fails is a Warning Event.
+    """
+    while time.monotonic() < started_at + _START_S and not is_ready():
+        await asyncio.sleep(_START_POLL_S)
 
 
 async def run_until_first_ends(*coroutines: Coroutine[None, None, object]) -> None:
