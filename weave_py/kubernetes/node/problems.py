@@ -117,7 +117,7 @@ UNENCRYPTED_ACCEPTED = ProblemType(
     "unencrypted-accepted",
     "password",
     Severity.ERROR,
-    "known peers may still connect without the password, because {peers} lack it",
+    "known peers may still connect without the password, because it is not yet confirmed by {peers}",
     "upgrade or start those nodes, and delete Nodes that are gone; give other hosts the password of "
     "'weave password show'; or lock them out with 'weave password finish --force' on each node",
     event_reason="PasswordProblem",

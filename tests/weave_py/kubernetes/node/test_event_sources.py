@@ -176,3 +176,10 @@ def test_invalid_policy_gets_one_event_on_the_node_and_on_each_local_pod_that_it
     refusals.record_new_refusals()
     assert [event[:2] for event in recorder.events] == [("n1", "PolicyRefused"), ("web", "PolicyRefused")]
     assert "shop/bad" in recorder.events[0][2] and "10.0.0.300/8" in recorder.events[0][2]
+
+
+def test_peer_that_has_not_answered_yet_is_not_said_to_lack_the_password() -> None:
+    secret = {"Name": "weave-mesh", "State": "encrypting", "Waiting": ["n2"], "Error": ""}
+    report: Any = {"Cluster": {"Secret": secret}}
+    (finding,) = find_secret_problems(CheckedHost(report=report))
+    assert finding.what.endswith("not yet confirmed by n2")
