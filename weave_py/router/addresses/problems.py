@@ -44,7 +44,7 @@ RANGE_OWNER_UNREACHABLE = ProblemType(
     "range-owner-unreachable",
     "ring",
     Severity.ERROR,
-    "the host {nickname} ({subject}) cannot be reached, and {share:.1%} of the range belongs to it",
+    "the host {nickname} ({subject}) cannot be reached, and it owns {size} of the range's addresses",
     "start it again; if it has left permanently, run {removal}",
 )
 _REVOKED_REMEDY = "its key was revoked: unless it has joined again since, run 'weave invite' for it, or {removal}"
@@ -171,12 +171,12 @@ def _find_missed_ranges(host: CheckedHost, ipam: IpamReport) -> Iterator[Finding
             unreachable[entry["Peer"], entry["Nickname"]] += entry["Size"]
     missed = sorted(owner for owner in unreachable if owner[0] in needed)
     for peer, nickname in missed:
-        share, peers = unreachable[peer, nickname] / ipam["RangeNumIPs"], {peer: nickname or peer}
+        peers = {peer: nickname or peer}
         removal = _advise_removal(host, peers)
         problem = RANGE_OWNER_UNREACHABLE
         if peer in host.sections.get("HostKeys", {}).get("RevokedPeers", ()):
             problem = problem._replace(remedy=_REVOKED_REMEDY)
-        finding = problem.describe(peer, share=share, nickname=nickname, removal=removal)
+        finding = problem.describe(peer, size=unreachable[peer, nickname], nickname=nickname, removal=removal)
         yield finding.about(Fault.ABSENT, peers)
     if unreachable and not missed and not ipam.get("Plentiful"):
         share = unreachable.total() / ipam["RangeNumIPs"]

@@ -313,7 +313,7 @@ def test_unreachable_owners_disputes_and_orphans_are_reported() -> None:
     entries = [{**entry, "IsKnownPeer": number > 0} for number, entry in enumerate(ipam["Entries"])]
     (finding,) = examined(report(IPAM={**ipam, "Entries": entries}))
     assert (finding.severity, finding.check) == (Severity.ERROR, "ring")
-    assert "% of the range belongs to " in finding.what and "weave rmpeer 00:00:00:00:00:0" in finding.remedy
+    assert "of the range's addresses" in finding.what and "weave rmpeer 00:00:00:00:00:0" in finding.remedy
     waiting = [
         {"Ident": ident, "Reason": "no free address in 10.32.0.0/30: this router owns all of it"} for ident in "abc"
     ]

@@ -144,7 +144,7 @@ def test_dead_hub_is_missed_for_its_addresses_and_sleeping_laptops_are_not():
     pass_through(fleet, 10)
     fleet.vanish(fleet.hub)
     assert [found.what for found in examine(fleet, office)] == [
-        "the host host1 (00:00:00:00:00:01) cannot be reached, and 99.5% of the range belongs to it"
+        "the host host1 (00:00:00:00:00:01) cannot be reached, and it owns 521472 of the range's addresses"
     ]
     assert fleet.allocate(fleet.join()) == 1
 
