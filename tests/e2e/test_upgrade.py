@@ -268,3 +268,10 @@ def test_upgrade_and_rollback_lose_no_datagram_of_a_cached_flow(flags: tuple[str
                 await_exchanges(5)
             await_datagrams()
         mesh.await_cached(stream)
+
+
+def test_doctor_examines_a_router_of_the_previous_release() -> None:
+    with cluster(ipam=RANGE) as testbed:
+        router = testbed.start(1, [], build=require_release(LATEST_RELEASE))
+        document = json.loads(router.weave("doctor", "--json", check=False))
+    assert f"the router runs {LATEST_VERSION}: finish the upgrade" in document["NotChecked"].values()

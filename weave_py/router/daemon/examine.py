@@ -68,6 +68,11 @@ def run_checks(host: CheckedHost, checks: Sequence[Check] = CHECKS) -> CheckResu
             except (HostError, NftError, OSError) as error:
                 is_denied = getattr(error, "errno", None) in (errno.EPERM, errno.EACCES)
                 reason = "needs root: run it with sudo" if is_denied else str(error)
+            except KeyError:
+                # During an upgrade, the previous release's router can answer, whose report lacks some fields.
+                if (version := host.sections.get("Version", __version__)) == __version__:
+                    raise
+                reason = f"the router runs {version}: finish the upgrade"
         if skipped.get(check.subject, NO_ROUTER) == NO_ROUTER:
             skipped[check.subject] = reason
     excused = set(host.sections.get("Excused", ()))
