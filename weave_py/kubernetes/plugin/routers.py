@@ -96,6 +96,9 @@ class Routers:
         self.program = "policy controller" if self.is_standalone else "router"
         self.pods = [Router(pod["spec"]["nodeName"], _describe_pod(pod), pod) for pod in pods]
         best = {router.node: router for router in sorted(self.pods, key=_rank_pods_of_node)}
+        # Both pods' probes reach the router in charge, and a new pod is first probed a moment after its takeover.
+        for name in {router.node for router in self.pods if router.state == "Ready"}:
+            best[name] = best[name]._replace(state="Ready")
         nodes = {node["metadata"]["name"]: node for node in kubectl.list_objects("nodes")}
         # The Nodes that are not meant to run a router. The DaemonSet is read only if some have no pod.
         self.ignored = {

@@ -108,6 +108,16 @@ def test_new_pod_is_asked_once_it_has_taken_over(mixed: StandIn, has_started: bo
     assert [(call[2], call[-1]) for call in mixed.calls[-2:]] == [(other, "--follow=false"), (in_charge, "-f")]
 
 
+@pytest.mark.parametrize("old_state", ["Ready", "NotReady"])
+def test_new_pod_that_awaits_its_first_probe_is_as_ready_as_the_old_one(healthy: StandIn, old_state: str) -> None:
+    healthy.add_node("n3")
+    healthy.add_router("old", "n3", old_state)["status"]["containerStatuses"][0]["started"] = True
+    new = healthy.add_router("new", "n3", "NotReady")
+    new["metadata"]["creationTimestamp"] = "2003-01-01T00:00:00Z"
+    new["status"]["containerStatuses"][0]["started"] = True
+    assert ("runs but is not ready" in healthy.run("doctor")[1]) == (old_state == "NotReady")
+
+
 def test_another_router_is_asked_if_the_newest_does_not_answer(healthy: StandIn) -> None:
     healthy.answer("one", Result(EXIT_TIMEOUT))
     assert (healthy.run("cluster status")[0], healthy.last_exec[0]) == (0, "two")
