@@ -2,10 +2,12 @@
 
 import pytest
 
+from mesh.base.config import Limits
 from mesh.base.status import ConnectionRow
 from mesh.nat.status import SAME_NAT_REASON
 from mesh.report import read_status
 from tests.mesh.nat.sites import Nat, Sites
+from tests.mesh.sim import Network
 from tests.weave_py.shared.runtime.paths import BEHIND_NAT, ESTABLISHED, FAILED, WITHDRAWN, make_path, make_report
 from weave_py.router.daemon.checks import CHECKS
 from weave_py.router.daemon.examine import build_document, format_document, run_checks
@@ -157,6 +159,7 @@ def examine_node(node):
     targets = {at: {"Peer": "", "NickName": "", "Given": at in maker.direct_addresses} for at in maker.list_errors()}
     report = build_report(read_status(node.router, str), build_sections(node.router), "")
     report |= {"FailedTargets": targets, "Converging": True}
+    report["Router"]["Sparse"] = node.router.density.is_sparse
     return [finding["What"] for finding in examine(report)["Findings"]]
 
 
@@ -179,3 +182,15 @@ def test_host_behind_nat_that_returns_causes_no_finding_while_its_links_form(reb
     for _ in range(60):
         sites.clock.run(0.2)
         assert [what for each in sites.nodes.values() for what in examine_node(each)] == []
+
+
+def test_idle_host_of_a_sparse_mesh_reports_the_neighbours_that_it_cannot_dial():
+    network = Network(limits=Limits(sparse_above=8))
+    hub, *others, blocked = (network.add(number) for number in range(1, 21))
+    for node in others:
+        network.tcp_drops |= {(node.number, blocked.number), (blocked.number, node.number)}
+    for node in (*others, blocked):
+        node.connect([hub])
+    network.clock.run(40)
+    assert blocked.router.density.is_sparse and list(blocked.router.connections) == [hub.number]
+    assert any("no connection to" in what for what in examine_node(blocked))

@@ -190,7 +190,10 @@ def _is_unsettled(host: CheckedHost, address: str, path: PathReport | None) -> b
     target = host.sections.get("FailedTargets", {}).get(address)
     if target is None or target["Given"]:
         return False
-    return path is None or path["Connected"] or not path["Reason"] or path["Peer"] in host.sections.get("Excused", ())
+    if path is None:
+        # The paths of a sparse mesh name only the addresses that are dialled on demand.
+        return not host.sections["Router"].get("Sparse")
+    return path["Connected"] or not path["Reason"] or path["Peer"] in host.sections.get("Excused", ())
 
 
 def _identify_target(host: CheckedHost, address: str) -> dict[str, str]:
