@@ -132,8 +132,8 @@ updates:
   # stop that many routers.
   nodesAtOnce: 1
   # Whether a node's new pod takes over before its old one ends (docs/upgrade.md). Unset: true, unless one of the pod's
-  # containers has requests or limits. The scheduler may evict a workload to fit those twice. Set it to false if
-  # the admission plugin LimitPodHardAntiAffinityTopology is on.
+  # containers has requests or limits, or a node of 0.4.0 is at its limit of pods. The scheduler may evict a workload
+  # to fit a second pod. Set it to false if the admission plugin LimitPodHardAntiAffinityTopology is on.
   overlap: null
 
 monitoring:
