@@ -36,7 +36,7 @@ for name in python python3; do ln -sf /opt/cpython/bin/python3 "$root/usr/local/
 
 
 def fetch_python(version: str) -> Path:
-    """Return a directory with a Python that works when it is copied to /opt/cpython."""
+    """Return a directory with a Python that works there, and when it is copied to /opt/cpython."""
     return Path(run(str(_CHECKOUT / "script/fetch-python"), version, timeout=BUILD_TIMEOUT_S).strip())
 
 

@@ -1,4 +1,4 @@
-"""Installs Kubernetes, etcd, CoreDNS and Helm, and other versions of Python, from conda-forge."""
+"""Installs Kubernetes, etcd, CoreDNS and Helm from conda-forge."""
 
 import os
 import re
@@ -28,23 +28,14 @@ def can_provide_programs(version: str) -> bool:
 
 def install_programs(version: str) -> Path:
     """Return the directory with the programs for a Kubernetes version, and install them if needed."""
-    return _install_packages(_locate_entry(version), f"Kubernetes {version} and Helm", _list_packages(version))
 
-
-def install_python(version: str) -> Path:
-    """Return the interpreter of a Python version, and install it if needed."""
-    entry = CACHE / "programs" / f"python-{version}"
-    return _install_packages(entry, f"Python {version}", [f"python={version}"]) / "python3"
-
-
-def _install_packages(entry: Path, title: str, packages: list[str]) -> Path:
     def install(directory: Path) -> None:
         command = ("micromamba", "create", "--quiet", "--yes", "--override-channels", "--channel", "conda-forge")
         with hold_lock("micromamba"):
-            run(*command, "--prefix", str(directory / "env"), *packages, timeout=_INSTALL_TIMEOUT_S)
+            run(*command, "--prefix", str(directory / "env"), *_list_packages(version), timeout=_INSTALL_TIMEOUT_S)
 
     open_section("programs", mode=0o755)
-    return ensure_entry(entry, title, install) / "env/bin"
+    return ensure_entry(_locate_entry(version), f"Kubernetes {version} and Helm", install) / "env/bin"
 
 
 def _list_packages(version: str) -> list[str]:

@@ -11,9 +11,9 @@ import pytest
 
 from lab.build_plugin import ZIPAPP
 from lab.kubernetes.cluster import SYSTEM, TIMEOUT_S, Cluster, is_ready
+from lab.kubernetes.images import fetch_python
 from lab.kubernetes.pods import HTTP_PORT, create_namespace, define_pod, format_url, start_pods
 from lab.kubernetes.product import DAEMONSET, install_manifest
-from lab.kubernetes.programs import install_python
 from lab.kubernetes.settings import API_PORT
 from lab.releases import LATEST_RELEASE
 from lab.router import wait_until
@@ -40,7 +40,8 @@ def site(start_cluster: Callable[..., Cluster]) -> Cluster:
 
 def run_plugin(cluster: Cluster, line: str, commit: str = "") -> tuple[int, str]:
     """Return the exit code and output of a release's plugin, by default today's, under Python 3.9."""
-    program = install_python("3.9"), require_release(commit) / "deploy/kubectl-weave" if commit else ZIPAPP
+    python = fetch_python("3.9") / "bin/python3"
+    program = python, require_release(commit) / "deploy/kubectl-weave" if commit else ZIPAPP
     done = cluster.run(*map(str, program), *line.split(), timeout=2 * TIMEOUT_S)
     print(commit, line, done.stderr)
     assert "Traceback" not in done.stderr

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from lab.kubernetes.programs import install_python
+from lab.kubernetes.images import fetch_python
 from tests.matrix.machine import ROOT, disk, run
 
 PLACE = Path(os.environ.get("WEAVE_MATRIX", "/var/tmp/weave-matrix"))
@@ -68,7 +68,7 @@ def environment(version: str) -> Path:
     """An environment of this Python with this checkout in it."""
     directory = PLACE / f"python{version}"
     if not (directory / "made").exists():
-        run(str(install_python(version)), "-m", "venv", "--clear", str(directory), timeout=300)
+        run(str(fetch_python(version) / "bin/python3"), "-m", "venv", "--clear", str(directory), timeout=300)
         (directory / "made").touch()
     # Every time, since the environment may have been made for another checkout, or for older C sources.
     run(str(directory / "bin/python"), "-m", "pip", "install", "-q", "-e", str(ROOT), *_FOR_TESTS, timeout=1200)
@@ -77,7 +77,7 @@ def environment(version: str) -> Path:
 
 def python_version(version: str) -> str:
     """Return the full version."""
-    return program(str(install_python(version)), "--version")
+    return program(str(fetch_python(version) / "bin/python3"), "--version")
 
 
 def _kernel_row(release: str, version: str) -> Row:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from lab.build_plugin import ZIPAPP, pack_zipapp
-from lab.kubernetes.programs import install_python
+from lab.kubernetes.images import fetch_python
 from lab.router import wait_until
 from tests.weave_py.kubernetes.plugin.stand_in import ADDRESS, StandIn
 from weave_py.kubernetes.plugin.invocation import parse_invocation
@@ -52,7 +52,7 @@ def test_committed_file_is_packed_from_the_source() -> None:
 def python() -> Path:
     if not shutil.which("micromamba"):
         pytest.skip(f"no micromamba to install Python {OLDEST_PYTHON}: put it on root's PATH")
-    return install_python(OLDEST_PYTHON)
+    return fetch_python(OLDEST_PYTHON) / "bin/python3"
 
 
 @pytest.fixture
