@@ -198,15 +198,26 @@ def attach_named_container(testbed, number):
     return Endpoint(inside(container.namespace), name, testbed.address(number))
 
 
+def is_query_answered(testbed, number):
+    query = "dig", "+tries=1", "+time=1", "-p6785", f"@{testbed.address(1)}", "none.weave.local"
+    return "status:" in run(*inside(testbed.underlay.host(number).namespace, *query), check=False)
+
+
+def test_router_that_has_stored_no_nodes_answers_one_to_which_it_has_no_link_yet():
+    with cluster(ipam=RANGE) as testbed, kubernetes(testbed, testbed.directory) as kube:
+        for number in (1, 2):
+            kube.add(number)
+        # The nodes are stored only together with the API servers.
+        kube.api.hang(path="endpointslices", times=100)
+        kube.start(1, WEAVE_KUBE_DNS_NAMES="1")
+        assert is_query_answered(testbed, 2) and not is_query_answered(testbed, 3)
+
+
 def test_restarted_router_answers_a_node_to_which_it_has_no_link_yet():
     with cluster(ipam=RANGE) as testbed, kubernetes(testbed, testbed.directory) as kube:
         for number in (1, 2):
             kube.add(number)
-
-        def is_answered(number):
-            query = "dig", "+tries=1", "+time=1", "-p6785", f"@{testbed.address(1)}", "none.weave.local"
-            return "status:" in run(*inside(testbed.underlay.host(number).namespace, *query), check=False)
-
+        is_answered = partial(is_query_answered, testbed)
         old = kube.start(1, WEAVE_KUBE_DNS_NAMES="1")
         wait_until("it knows the nodes", partial(is_answered, 2), SOON)
         old.stop()

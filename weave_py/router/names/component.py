@@ -25,7 +25,7 @@ from dns.resolv_conf import UpstreamServer
 from dns.service import NameService
 from linux.errors import HostError
 from linux.sockets import list_ip_listeners
-from mesh.base.names import PeerName, format_peer_name
+from mesh.base.names import PeerName, format_peer_name, host_of
 from mesh.router import Router
 from weave_py.router.addresses.component import IpamComponent
 from weave_py.router.bridge.exposure import Exposure
@@ -104,7 +104,11 @@ class DnsComponent(Component):
 
         async def scan_networks() -> HostNetworks | None:
             # The queries that have waited for a restart are read before the first link is up.
-            hosts = itertools.chain(list_mesh_hosts(router.topology), map(ip_network, exposure.nodes))
+            nodes = list(map(ip_network, exposure.nodes))
+            if not nodes and self.hosts is not None:
+                # A node has stored none at this release's first start, but was given the others as peers.
+                nodes = [ip_network(host_of(address)) for address in router.connection_maker.direct_addresses]
+            hosts = itertools.chain(list_mesh_hosts(router.topology), nodes)
             try:
                 return await asyncio.to_thread(scan_client_networks, bridge, universe, hosts)
             except OSError as error:
