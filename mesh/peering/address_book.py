@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from mesh.base.context import Context
 from mesh.base.errors import PeerTimeoutError
+from mesh.base.interfaces import OverlayError
 from mesh.base.names import PeerName
 from mesh.peering.discovery import Discovery, with_port
 from mesh.peering.remembered_peers import RememberedPeers
@@ -61,7 +62,7 @@ class LostConnection(NamedTuple):
     expires_at: float = 0.0
     # Why we close it, if it is still open when the new one is ready.
     reason: str = "replaced, since it did not answer"
-    # Its error, if we had dialled it and it has timed out.
+    # Its error, if we had dialled it and it has timed out, on TCP or on all its data paths.
     timeout: str | None = None
 
 
@@ -141,7 +142,7 @@ class AddressBook:
         if connection.ended_by_peer:
             self.remembered.on_ended_by_peer(connection.name)
         address = address or self.find_listening_address(connection)
-        has_timed_out = connection.outbound and isinstance(connection.error, PeerTimeoutError)
+        has_timed_out = connection.outbound and isinstance(connection.error, (PeerTimeoutError, OverlayError))
         timeout = str(connection.error) if has_timed_out else None
         self._lost[address] = LostConnection(connection.uid, bound, expires_at, timeout=timeout)
 

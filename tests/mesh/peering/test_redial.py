@@ -6,7 +6,8 @@ from unittest.mock import Mock
 import pytest
 
 from mesh.base.config import LIMITS, MeshConfig
-from mesh.base.errors import DuplicateError, MeshError, RenegotiationError
+from mesh.base.errors import DuplicateError, MeshError, PeerTimeoutError, RenegotiationError
+from mesh.base.interfaces import OverlayError
 from mesh.base.names import PeerName
 from mesh.password_changes import encrypt_connections
 from mesh.peering.admission import REPLACES_FEATURE, check_duplicate, check_room
@@ -148,7 +149,8 @@ def test_mesh_degree_refuses_neither_our_own_connections_nor_weave_net(outbound:
         check_room(connection, 10, config, LIMITS, relayed=True)
 
 
-def test_discovered_peer_keeps_the_error_of_its_timed_out_connection_while_it_is_redialled() -> None:
+@pytest.mark.parametrize("error", [PeerTimeoutError("i/o timeout"), OverlayError("no working forwarders")], ids=str)
+def test_discovered_peer_keeps_the_error_of_its_timed_out_connection_while_it_is_redialled(error: Exception) -> None:
     network = Network()
     hub, *others = (network.add(number) for number in (1, 2, 3))
     hub.connect(others)
@@ -156,7 +158,7 @@ def test_discovered_peer_keeps_the_error_of_its_timed_out_connection_while_it_is
     ((dialler, connection),) = (
         (node, link) for node in others for link in node.router.connections.values() if link.outbound
     )
-    connection.on_timeout()
+    connection.close(error)
     assert network.clock.run(5, lambda: bool(list_states(dialler)), 0.0001)
-    ((state, error),) = list_states(dialler)
-    assert state in ("failed", "retrying") and "i/o timeout" in error
+    ((state, text),) = list_states(dialler)
+    assert state in ("failed", "retrying") and str(error) in text
