@@ -192,7 +192,7 @@ class DeliveredAnnouncements:
     def record(self, frame: bytes, now: float) -> None:
         self._times.pop(frame[:KEY_BYTES], None)
         self._times[frame[:KEY_BYTES]] = now
-        if len(self._times) > _MAX_ENTRIES:
+        while len(self._times) > _MAX_ENTRIES or now - next(iter(self._times.values())) >= REFLECTION_WINDOW_S:
             del self._times[next(iter(self._times))]
 
     def is_reflection(self, frame: bytes, now: float) -> bool:

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from mesh.base.names import PeerName
-from mesh.overlay.mac import EXPIRY_BATCH, MAX_AGE_S, REFLECTION_WINDOW_S, LearnResult, MacTable
+from mesh.overlay.mac import EXPIRY_BATCH, MAX_AGE_S, REFLECTION_WINDOW_S, DeliveredAnnouncements, LearnResult, MacTable
 from tests.mesh.overlay.fakes import document, mac
 
 US, A, B = PeerName(1), PeerName(10), PeerName(11)
@@ -176,3 +176,12 @@ def test_ageing_looks_up_only_due_addresses_and_in_batches(count):
     while table.expire(MAX_AGE_S + 1):
         pass
     assert (len(looked_up), len(table)) == (count, count // 2)
+
+
+def test_announcements_are_kept_only_while_they_can_be_reflected() -> None:
+    announcements = DeliveredAnnouncements()
+    for number in range(100):
+        announcements.record(mac(number), number * REFLECTION_WINDOW_S * 0.6)
+    now = 99 * REFLECTION_WINDOW_S * 0.6
+    assert [number for number in range(100) if announcements.is_reflection(mac(number), now)] == [98, 99]
+    assert list(announcements._times) == [mac(98), mac(99)]
