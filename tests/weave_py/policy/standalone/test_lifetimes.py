@@ -9,7 +9,7 @@ import pytest
 
 from lab.releases import LATEST_RELEASE, extract_source, find_missing_source
 from lab.router import socket_in, wait_until
-from tests.weave_py.policy.daemons import Daemon, nft
+from tests.weave_py.policy.daemons import nft
 from tests.weave_py.policy.site import Probe
 from tests.weave_py.policy.standalone.bed import (
     ALL_WAYS,
@@ -174,9 +174,9 @@ def test_doctor_reports_that_a_silent_node_closes_new_pods_only_under_a_policy(b
 @pytest.mark.parametrize("has_policy", [False, True], ids=["no-policy", "policy"])
 def test_upgrade_and_rollback_take_over_the_gate(bed: Bed, has_policy: bool, tmp_path: Path) -> None:
     def start_release() -> None:
-        code = f"import sys; sys.path.insert(0, {str(tmp_path)!r}); from weave_py.programs.npc import main; main()"
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(Daemon, "program", ("-c", code))
+            patch.setenv("PYTHONPATH", str(tmp_path))
+            patch.setenv("PYTHONSAFEPATH", "1")
             bed.start()
 
     if reason := find_missing_source(LATEST_RELEASE):
