@@ -154,6 +154,8 @@ def test_node_with_a_stale_secret_takes_no_pods_until_the_secret_is_mended(kube:
     write_secret(kube, "rotated")
     await_condition(kube, 2, "False WeaveIsUp")
     await_state(kube, "in use", 1, 2)
+    refusal = kube.testbed.routers[2].request("POST", "/password")
+    assert (refusal.status, "the Secret weave-passwd" in refusal.text) == (409, True)
 
 
 def test_exhausted_range_keeps_pods_off_all_nodes_until_an_address_is_free(kube: Kube) -> None:

@@ -109,6 +109,7 @@ class SecretFollower:
         self._secret = MESH_SECRET if own == b"" and self._is_source else self._own_secret
         if (password := self._get_password(self._secret)) != self._password:
             self._password, self._rounds = password, 0
+            self._core.passwords.secret = str(self._own_secret) if password else ""
 
     async def _converge(self) -> None:
         """Adopt a new password, retire the old ones if that is safe, and update the cluster's records."""

@@ -11,6 +11,7 @@ Only root may make changes, since whoever sets the password can join the mesh.
 import asyncio
 import json
 import math
+from collections.abc import Callable
 from functools import partial
 from weakref import WeakKeyDictionary
 
@@ -27,8 +28,10 @@ _ANSWER_TIMEOUT_S, _POLL_INTERVAL_S = 3.0, 0.05
 _queried_at: WeakKeyDictionary[PasswordRotation, float] = WeakKeyDictionary()
 
 
-def add_routes(routes: HttpRoutes, router: Router, rotation: PasswordRotation, changes: StepQueue) -> None:
-    """Add the routes to a listener that permits changes."""
+def add_routes(
+    routes: HttpRoutes, router: Router, rotation: PasswordRotation, changes: StepQueue, find_secret: Callable[[], str]
+) -> None:
+    """Add the routes to a listener that permits changes. `find_secret` names the Secret that changes the password."""
 
     async def report_progress(given: list[PeerName] | None = None, *, query: bool = True) -> Response:
         """Respond with the state of the rotation, after waiting a moment for the peers' answers."""
@@ -60,6 +63,8 @@ def add_routes(routes: HttpRoutes, router: Router, rotation: PasswordRotation, c
         return await report_progress(query=request.client.source.is_root or age > _ANSWER_TIMEOUT_S + 1)
 
     async def rotate(request: Request) -> Response:
+        if secret := find_secret():
+            raise HttpError(409, f"new nodes get their password from the cluster: write it into the Secret {secret}")
         password = _read_password(request)
         # A new password is sent only to peers whose answers prove that they have a valid one.
         await report_progress()

@@ -41,6 +41,8 @@ class Passwords(Component):
         self.stored = stored
         # Lines about a password that is valid but probably a mistake.
         self.remarks = settings.remarks
+        # The Kubernetes Secret through which the password is changed, if there is one.
+        self.secret = ""
         self._settings = settings
         self._datapaths = datapaths
         # Whatever changes the passwords or their file is a step of this queue.
@@ -86,7 +88,7 @@ class Passwords(Component):
 
     def add_routes(self, routes: HttpRoutes) -> None:
         if self._rotates:
-            password_routes.add_routes(routes, self.router, self.rotation, self.changes)
+            password_routes.add_routes(routes, self.router, self.rotation, self.changes, lambda: self.secret)
         else:
             password_routes.add_refusals(routes)
 
