@@ -7,7 +7,8 @@ Replicas that do not work are left out (`dns.replicas`).
 
 The subdomain `hosts` repeats the names of hosts, without those of containers. It is the hosts' search domain. With the
 whole zone as that, any member's container could shadow a name of a host's LAN, and containers that inherit the search
-domain would find containers of other subnets by their short names.
+domain would find containers of other subnets by their short names. The subdomain `short` repeats all names, and answers
+as if they had no dot. It is the search domain of podman's containers, which would otherwise try the host's first.
 Source: RFC 1035; RFC 6303 (local reverse zones); RFC 8020 (empty non-terminals); RFC 8482 (ANY); docs/dns.md.
 """
 
@@ -20,14 +21,13 @@ from typing import NamedTuple
 
 from dns import message
 from dns.entries import qualify_name
-from dns.interfaces import HOST_CONTAINER, STATIC_CONTAINER
+from dns.interfaces import HOST_CONTAINER, HOSTS_LABEL, SHORT_LABEL, STATIC_CONTAINER
 from dns.message import Query, build_response, decode_name, encode_name, encode_opt, encode_record, response_flags
 from dns.reachability import UNKNOWN_SCOPE, NameAddresses, Scope
 from dns.replicas import NO_HOSTS, ReplicaSelector, UnknownHost
 from dns.table import NameTable
 from mesh.base.names import PeerName
 
-HOSTS_LABEL = "hosts"
 # The owner name of every answer is a compression pointer to the QNAME.
 _QNAME_POINTER = b"\xc0\x0c"
 _REVERSE_ZONES = _REVERSE4, _REVERSE6 = b"\x07in-addr\x04arpa\0", b"\x03ip6\x04arpa\0"
@@ -85,11 +85,13 @@ class Zone:
         self._note_use = self.replicas.used.add
         self._heads: dict[tuple[int, int, int], dict[bytes, bytes]] = {}
         self._ns = b"\x02ns" + wire
-        self._hosts = bytes((len(HOSTS_LABEL),)) + HOSTS_LABEL.encode() + self.wire
+        self._hosts, self._short = (
+            bytes((len(label),)) + label.encode() + self.wire for label in (HOSTS_LABEL, SHORT_LABEL)
+        )
         # The lower-cased names below the apex that have an address, in wire format.
         self._names: set[bytes] = set()
         # The apex and the empty non-terminals, which exist without an address, with their reference counts.
-        self._ancestors = Counter((self.wire, self._hosts))
+        self._ancestors = Counter((self.wire, self._hosts, self._short))
         self._soa = message.encode_soa(self._ns, wire, ttl)
         # Our OPT records by the client's, without its size field.
         self._opts = {opt[:3] + opt[5:]: opt for opt in (encode_opt(False), encode_opt(True))}
@@ -130,8 +132,10 @@ class Zone:
     def _invalidate_name(self, wire: bytes | None) -> None:
         if wire is not None and (self._single or self._multiple or self._scoped):
             names = [wire]
-            if wire.endswith(self.wire) and wire[0] + 1 + len(self.wire) == len(wire):
-                names.append(wire[: wire[0] + 1] + b"\0")
+            if wire.endswith(self.wire):
+                names.append(wire.removesuffix(self.wire) + self._short)
+                if wire[0] + 1 + len(self.wire) == len(wire):
+                    names.append(wire[: wire[0] + 1] + b"\0")
             for qname in names:
                 for rtype in (message.A, message.AAAA):
                     self._invalidate_question(qname + rtype.to_bytes(2, "big") + _IN)
@@ -196,7 +200,7 @@ class Zone:
         name = question[:-4]
         if name in self._names or name in self._ancestors or not name.isascii() or not self._has_zone_at_label(name):
             return None
-        if self._expand_host_alias(name) in self._names:
+        if self._expand_host_alias(name) in self._names or self._expand_short_alias(name):
             return None
         owner = (0xC000 + message.HEADER.size + len(name) - len(self.wire)).to_bytes(2, "big")
         return b"".join((datagram[:2], head, datagram[12:], owner, self._nxdomain_soa))
@@ -219,7 +223,8 @@ class Zone:
         ):
             if not class_in:
                 return build_response(query, tcp, rcode=message.REFUSED)
-            return self._answer_forward(query, name, tcp, client, scope)
+            full = self._expand_short_alias(name)
+            return self._answer_forward(query, full or name, tcp, client, scope, short=bool(full))
         if not class_in:
             return _NOT_AUTHORITATIVE
         if name.endswith(_REVERSE_ZONES) and query.rtype != message.DS:
@@ -238,13 +243,20 @@ class Zone:
             return False
         if name[0] + 2 == len(name):
             name = name[:-1] + self.wire
-        name = self._expand_host_alias(name) or name
+        name = self._expand_host_alias(name) or self._expand_short_alias(name) or name
         return name != self.wire and name.endswith(self.wire) and name not in self._names
 
     def _expand_host_alias(self, name: bytes) -> bytes | None:
         """Return NAME.DOMAIN for NAME.hosts.DOMAIN, and None for any other name."""
         end = name[0] + 1
         return name[:end] + self.wire if name[end:] == self._hosts else None
+
+    def _expand_short_alias(self, name: bytes) -> bytes | None:
+        """Return NAME.DOMAIN for NAME.short.DOMAIN if the former exists, and None for any other name."""
+        if not name.endswith(self._short):
+            return None
+        full = name.removesuffix(self._short) + self.wire
+        return full if full in self._names else None
 
     def _list_addresses(self, name: bytes) -> tuple[str, list[int], list[int]]:
         """Return the lower-cased name under which a name's addresses are registered, and those of both families."""
@@ -284,11 +296,11 @@ class Zone:
         if not v4 and not v6 and not apex:
             if name and self.is_incomplete():
                 return build_response(query, tcp, rcode=message.SERVFAIL)
-            if short:
+            if short and not query.name.endswith(self._short):
                 # A query for other records may mean a top-level domain, of which we know nothing.
                 may_be_domain = name and query.rtype not in (message.A, message.AAAA)
                 return _NOT_AUTHORITATIVE if may_be_domain else NotAuthoritative(message.NXDOMAIN)
-            rcode = message.NOERROR if name in self._ancestors else message.NXDOMAIN
+            rcode = message.NOERROR if query.name in self._ancestors else message.NXDOMAIN
             return build_response(
                 query, tcp, rcode=rcode, authoritative=True, authority=[self._build_soa_record(query.name)]
             )

@@ -10,6 +10,8 @@ if TYPE_CHECKING:
 STATIC_CONTAINER = "weave:extern"
 # The container of the names of a host's own addresses.
 HOST_CONTAINER = "weave:expose"
+# The subdomains that serve as search domains (`dns.authoritative`).
+HOSTS_LABEL, SHORT_LABEL = "hosts", "short"
 
 
 class NameJournal(Protocol):

@@ -9,10 +9,9 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from functools import partial
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
-from dns.authoritative import HOSTS_LABEL
 from dns.entries import VALID_TEXT, NameEntry, is_valid_text, qualify_name
 from dns.gossip_wire import NameFamily
-from dns.interfaces import STATIC_CONTAINER, NameJournal
+from dns.interfaces import HOSTS_LABEL, SHORT_LABEL, STATIC_CONTAINER, NameJournal
 from dns.journal import JournalWriter, Row
 from dns.names_channel import NameChannel
 from dns.table import NameTable
@@ -250,7 +249,8 @@ class NameRegistry:
         """Serve each of these labels in the domain only with the addresses that its hosts have exposed."""
         reserved = {f"{label}.{self.domain}".lower(): peers for label, peers in hosts.items()}
         # Otherwise a container could take the short name of a host that is switched off.
-        reserved |= {f"{label}.{HOSTS_LABEL}.{self.domain}".lower(): () for label in hosts}
+        for subdomain in (HOSTS_LABEL, SHORT_LABEL):
+            reserved |= {f"{label}.{subdomain}.{self.domain}".lower(): () for label in hosts}
         for table in self._tables:
             table.reserve_names(reserved)
 

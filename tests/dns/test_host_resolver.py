@@ -37,12 +37,26 @@ async def test_search_domain_has_only_the_current_addresses_of_hosts() -> None:
         assert await resolve(node, "office1.hosts.weave.local") == MISSING
 
 
-async def test_container_cannot_take_the_short_name_of_an_absent_member() -> None:
+async def test_search_domain_of_podman_follows_every_name() -> None:
     async with serving() as node:
-        node.service.add("office1.hosts.weave.local", "c1", "10.32.0.7")
-        assert await resolve(node, "office1.hosts.weave.local") == ("NOERROR", 1, ["10.32.0.7"])
+        assert await resolve(node, "short.weave.local") == ("NOERROR", 1, [])
+        assert await resolve(node, "my.app.short.weave.local") == MISSING
+        node.service.add("my.app.weave.local", "c1", "10.32.0.7")
+        assert await resolve(node, "My.App.Short.weave.local") == ("NOERROR", 1, ["10.32.0.7"])
+        node.service.add("my.app.weave.local", "c2", "10.32.0.8")
+        node.service.delete(container="c1")
+        assert await resolve(node, "my.app.short.weave.local") == ("NOERROR", 1, ["10.32.0.8"])
+        node.service.delete(container="c2")
+        assert await resolve(node, "my.app.short.weave.local") == MISSING
+
+
+@pytest.mark.parametrize("name", ["office1.hosts.weave.local", "office1.short.weave.local"])
+async def test_container_cannot_take_the_short_name_of_an_absent_member(name) -> None:
+    async with serving() as node:
+        node.service.add(name, "c1", "10.32.0.7")
+        assert await resolve(node, name) == ("NOERROR", 1, ["10.32.0.7"])
         node.service.reserve_names({"office1": [PeerName(9)]})
-        assert await resolve(node, "office1.hosts.weave.local") == MISSING
+        assert await resolve(node, name) == MISSING
 
 
 @pytest.mark.parametrize(("named", "unnamed"), [("10.32.0.1", "10.32.5.5"), ("fd00::1", "fd00::5")])

@@ -137,7 +137,8 @@ async def test_shared_ipv6_prefix_does_not_lead_to_another_project() -> None:
         (STATIC_CONTAINER, ("10.40.0.0/24",), {BLOG, BLOG6}),
     ],
 )
-async def test_short_name_gives_no_container_of_another_network(owner, networks, expected) -> None:
+@pytest.mark.parametrize("name", ["db", "db.short.weave.local"])
+async def test_short_name_gives_no_container_of_another_network(name, owner, networks, expected) -> None:
     clients = FixedNetworks()
     node = Node(1, networks=clients)
     await node.service.start(("127.0.0.1", 0))
@@ -145,7 +146,7 @@ async def test_short_name_gives_no_container_of_another_network(owner, networks,
         node.service.add("db.weave.local", owner, address)
     # The first round fills the cache with the responses to the host itself.
     for clients.scope, wanted in ((UNKNOWN_SCOPE, {BLOG, BLOG6}), *[(scope_of(*networks), expected)] * 2):
-        replies = [await send_query(node, make_query("db", rtype)) for rtype in ("A", "AAAA")]
+        replies = [await send_query(node, make_query(name, rtype)) for rtype in ("A", "AAAA")]
         assert addresses_in(replies[0]) | addresses_in(replies[1]) == wanted
         assert {RCODE[reply[3] & 15] for reply in replies} == {"NOERROR" if wanted else "NXDOMAIN"}
     assert addresses_in(await send_query(node, make_query("db.weave.local"))) == {BLOG}

@@ -159,6 +159,7 @@ def test_names_exist_exactly_as_long_as_the_container(router: Router) -> None:
     # The container's id begins with its name.
     with attach(router, {}, "db", aliases=["store"]) as (_, result):
         assert result["dns_server_ips"] == [router.await_dns_address()]
+        assert result["dns_search_domains"] == ["short.weave.local"]
         assert {line.split()[0] for line in router.weave("status", "dns").splitlines()} == {"db", "store"}
     wait_until("the names are gone", lambda: router.weave("status", "dns") == "", 5)
 

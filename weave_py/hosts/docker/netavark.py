@@ -17,6 +17,7 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, ip_address, ip_inte
 from pathlib import Path
 from typing import Any
 
+from dns.interfaces import SHORT_LABEL
 from linux import netns
 from linux.errors import HostError
 from linux.files import write_atomically
@@ -142,7 +143,7 @@ def _register_names(request: Document, addresses: Sequence[str]) -> list[str]:
             register_name(container, _qualify_alias(alias, domain), addresses, check_alive=False)
         except CliError as error:
             _print_warning(f"the name {alias!a} is not registered: {error}")
-    return [domain]
+    return [f"{SHORT_LABEL}.{domain}"]
 
 
 def _qualify_alias(alias: str, domain: str) -> str:

@@ -12,7 +12,7 @@ import logging
 import socket
 from collections.abc import Sequence
 
-from dns.authoritative import HOSTS_LABEL
+from dns.interfaces import HOSTS_LABEL
 from dns.listener import Listener
 from dns.service import NameService
 from linux.errors import HostError, as_host_error
