@@ -216,7 +216,7 @@ def test_wrong_requests_get_one_line_and_no_key_is_ever_shown():
         one.weave("report", "--bundle", "--output", str(path := testbed.directory / "bundle.tar.gz"))
         with tarfile.open(path) as bundle:
             shown += b"".join(bundle.extractfile(member).read() for member in bundle)
-        shown += b"".join(file.read_bytes() for file in one.directory.glob("weavedata.*"))
+        shown += b"".join(file.read_bytes() for file in one.directory.glob("weavedata.*") if file.is_file())
         assert b'"HostKeys"' in shown and b"the peer's host key was revoked" in shown
         seeds = [read_key_file(find_key(testbed, number)).seed for number in (1, 2)]
         for seed in (*seeds, b64decode(json.loads(find_authority(testbed).read_text())["key"])):
