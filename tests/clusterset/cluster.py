@@ -273,7 +273,8 @@ class KubeCluster:
         for host in hosts:
             addresses = [{"type": "InternalIP", "address": host.address}]
             status = {"addresses": addresses, "conditions": [{"type": "Ready", "status": "True"}]}
-            objects.put("nodes", {"metadata": {"name": host.name}, "status": status})
+            metadata = {"name": host.name, "labels": {"kubernetes.io/os": "linux"}}
+            objects.put("nodes", {"metadata": metadata, "status": status})
         daemonset = next(item for item in yaml.safe_load_all(MANIFEST.read_text()) if item["kind"] == "DaemonSet")
         manifest = build_manifest(daemonset, GatewayExposure(port=NODE_PORT))
         plurals = {resource.kind: resource.plural for resource in objects.resources.values()}
