@@ -241,6 +241,10 @@ def test_each_program_works_with_the_other_of_the_latest_release(shop, order, tm
     if missing := find_missing_source(LATEST_RELEASE):
         pytest.skip(missing)
     extract_source(LATEST_RELEASE, tmp_path)
+    # That release needs a function which the portable builds of Python lack.
+    (tmp_path / "sitecustomize.py").write_text(
+        "import ctypes, os; os.memfd_create = lambda name: ctypes.CDLL(None).memfd_create(name.encode(), 1)"
+    )
 
     def fetch_statuses():
         return tuple(shop.fetch(shop.client, f"GET {path}")[0] for path in ("/public", "/admin", "/public/../admin"))
