@@ -131,7 +131,7 @@ class PasswordRotation(Gossiper):
         self._queried = self._send_to_peers(self._other_peers(), bytes((_QUERY,)) + self._nonce)
 
     async def rotate(self, password: bytes) -> list[PeerName]:
-        """Use a new password and `give` it to all peers. Returns those reached. Raises RotationError, OSError."""
+        """Use a new password and send it to all peers. Returns those reached. Raises RotationError, OSError."""
         current = self._router.passwords
         if not current:
             raise RotationError("this router has no password: give all routers one first")
@@ -146,7 +146,7 @@ class PasswordRotation(Gossiper):
         return self.send_newest_password(self._other_peers())
 
     def send_newest_password(self, peers: Iterable[PeerName]) -> list[PeerName]:
-        """Send the newest password to each of `peers` that has proved a password; `ask` comes first.
+        """Send the newest password to each of `peers` that has proved a password; `query_peers` comes first.
 
         Returns the peers that can be reached. Raises RotationError.
         """

@@ -98,7 +98,7 @@ class ReplicaStore[Content](Protocol):
 
 
 class Advertiser:
-    """Sends our own state in a mixed mesh: `whole()` to each peer that appears, and `beacon()` to all every 30 s.
+    """Sends our own state in a mixed mesh: `full_state()` to each peer that appears, and `beacon()` to all every 30 s.
 
     Both return None while there is nothing to send.
     """

@@ -3,8 +3,8 @@
 Most frames are forwarded without this module, by the eBPF programs (fastdp/fastdp.bpf.c) or sleeve's C extension, which
 follow the same rules. Frames that their tables do not cover come here:
 
-1. `captured`: a frame from the local bridge goes to the peer behind its MAC address, or is flooded if that is unknown.
-2. `received`: a frame from a link is fitted to the bridge's MTU, and put on the bridge, relayed, or both.
+1. `on_captured`: a frame from the local bridge goes to the peer behind its MAC address; unknown ones are flooded.
+2. `on_received`: a frame from a link is fitted to the bridge's MTU, and put on the bridge, relayed, or both.
 
 Floods and unicast frames follow the broadcast tree of the peer that captured them. A host accepts them only from its
 parent in that tree (reverse path forwarding, RPF). Even while routers disagree about the topology, each host has one

@@ -2,7 +2,7 @@
 
 A frame from a link always moves its source address to the sending peer. A frame from the local bridge moves it to us,
 unless a frame with this address came from another peer less than half a second before. Then the frame is a reflection
-by a loop behind some container, and is dropped, unless the caller knows better (`mesh.overlay.mac`). Weave
+by a loop behind some container, and is dropped, unless the caller knows better (`mesh.overlay.forwarding`). Weave
 Net 2.8 drops such frames until the entry expires, up to eleven minutes.
 
 Each peer has a limited number of addresses, and all remote peers together have another limit, so that MAC flooding

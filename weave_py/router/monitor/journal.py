@@ -98,7 +98,7 @@ class EventJournal:
         return [*stored, *(row for row in waiting if row.at >= at and row not in known)][-limit:]
 
     async def answer_query(self, arguments: Mapping[str, Any]) -> list[StoredEvent]:
-        """Answer a peer's query: the events of the last `seconds`, and no more than `limit`."""
+        """Answer a peer's query: the events of the last `seconds`, and no more than `most`."""
         seconds, limit = float(arguments["seconds"]), int(arguments["most"])
         return await self.read_since(time.time() - min(max(0.0, seconds), _MAX_AGE_S), min(max(1, limit), _MAX_ROWS))
 
