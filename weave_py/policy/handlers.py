@@ -479,7 +479,7 @@ async def _describe_flows(model: Model, connection: PolicyConnection) -> list[st
         f"{way}, protocol {flow.protocol}, from port {flow.port} to {client_port}, is dropped by "
         f"table {flows.TABLE}: it answers a connection that policy has ended and still denies"
         for flow, client_port in ended
-        if (flow.destination, flow.source, flow.protocol, flow.port) == _identify_flow(connection)
+        if (flow.destination, flow.source, flow.protocol, client_port) == _identify_flow(connection)
     ]
     return established[:3] + dropped[:3]
 

@@ -267,8 +267,10 @@ def test_blocked_replies_are_explained_and_pass_once_the_connection_is_allowed_a
     connection = scene.connect(Path(FRONT, DB, DB))
     scene.change(Rules(ingress=[{"from": [{"podSelector": {"matchLabels": {"app": "db"}}}]}]))
     connection.await_end()
-    (answer,) = scene.daemons[0].ask({"ask": "explain", "source": DB, "destination": FRONT, "port": "1/udp"})["answer"]
-    assert any("is dropped by table weave_npc_ended" in line for line in answer["text"])
+    for port, is_listed in ((connection.client.getsockname()[1], True), (resolvers.PORT, False)):
+        question = {"ask": "explain", "source": DB, "destination": FRONT, "port": f"{port}/udp"}
+        (answer,) = scene.daemons[0].ask(question)["answer"]
+        assert any("is dropped by table weave_npc_ended" in line for line in answer["text"]) == is_listed
     scene.change(Rules(egress=[{"to": [{"podSelector": {}}], "ports": []}]))
     wait_until("the former server's datagrams pass", connection.passes_reply, _TIMEOUT_S)
 
