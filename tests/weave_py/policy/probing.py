@@ -31,7 +31,7 @@ def run_case(made: Site, case: Document, options: Options) -> None:
             sent = [_as_sent(made, cluster, probe) for probe in probes]
             found = made.reached(sent, wanted)
             wrong = [probe for probe, was, should in zip(probes, found, wanted, strict=True) if was != should]
-            assert wrong == [], f"step {number}"
+            assert wrong == [], f"step {number}: {wrong}"
     finally:
         for node in nodes:
             node.close()

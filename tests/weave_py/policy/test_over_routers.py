@@ -51,7 +51,8 @@ _PATHS = [
 def routers(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     path = "sleeve" if request.param == "sleeve" else "fastdp"
     with cluster(fastdp=path == "fastdp") as made:
-        made.start_all(2, *(("--flow-cache=on",) if request.param == "cached" else _WITHOUT_OFFLOAD))
+        offload = ("--flow-cache=on",) if request.param == "cached" else _WITHOUT_OFFLOAD
+        made.start_all(2, f"--route-from={','.join(foreign())}", *offload)
         made.await_links(mesh_links(2))
         made.await_routes()
         # A fast path is proved first; until then frames go over sleeve.
