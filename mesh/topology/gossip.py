@@ -260,7 +260,12 @@ class TopologyGossip:
 
     def on_gossip(self, connection: Connection, data: bytes) -> None:
         """Merge entries from a neighbour and relay the new ones. Raises GobError."""
-        self._relay_announced(connection, self._merge_update(connection, data))
+        merge = self._merge_update(connection, data)
+        self._relay_announced(connection, merge)
+        if merge.outranked and connection.is_weave_net:
+            # No digest will take the previous entry of a restarted peer back to it.
+            connection.outbox.names |= merge.outranked
+            self.flush(connection)
 
     def _relay_announced(self, connection: Connection, merge: TopologyMerge) -> None:
         names = merge.new | (merge.described & self._withheld)

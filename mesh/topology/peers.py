@@ -114,6 +114,8 @@ class TopologyMerge(NamedTuple):
     short_id_lost: bool
     # The peers that were unknown until one of the new entries listed them.
     placeholders: frozenset[PeerName] = frozenset()
+    # The other peers whose entry in the update has lost against one of another incarnation.
+    outranked: frozenset[PeerName] = frozenset()
 
 
 class Topology:
@@ -283,7 +285,9 @@ class Topology:
         new, bumped = self._apply_entries(entries)
         placeholders = self._add_placeholders(entries, new)
         short_id_lost = bool(new or bumped) and self.lacks_short_id
-        return TopologyMerge(frozenset(new), frozenset(described), bumped, short_id_lost, placeholders)
+        kept = ((entry, self._peers.get(entry.name)) for entry in entries if entry.name != self._name)
+        outranked = frozenset(entry.name for entry, known in kept if known and known.uid not in (0, entry.uid))
+        return TopologyMerge(frozenset(new), frozenset(described), bumped, short_id_lost, placeholders, outranked)
 
     def merge_delta(self, delta: Delta) -> TopologyMerge | None:
         """Merge a neighbour's delta. Return None and change nothing if its full entry is needed."""

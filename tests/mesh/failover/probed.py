@@ -156,7 +156,7 @@ class _ProbedLink(_Link):
 
 
 class ProbedHost(Host):
-    """A host that `is_older` announces no extension and detects nothing."""
+    """A host that `is_older` stands for Weave Net: it has no extensions and detects nothing."""
 
     def __init__(self, network: Network, number: int, uid: int, **changes: object) -> None:
         assert isinstance(network, ProbedMesh)
@@ -166,7 +166,10 @@ class ProbedHost(Host):
         self.router.attach_overlay(ProbedOverlay(self))
 
     def _add_stream(self, wire: SimWire, local: tuple[str, int], remote: tuple[str, int], attempt: int) -> None:
-        with mock.patch("mesh.handshakes.EXTENSION_FEATURES", {} if self.is_older else EXTENSION_FEATURES):
+        # Weave Net neither announces extensions nor uses those of its neighbour.
+        assert wire.other is not None
+        is_plain = self.is_older or wire.other.owner.number in self.probed.older
+        with mock.patch("mesh.handshakes.EXTENSION_FEATURES", {} if is_plain else EXTENSION_FEATURES):
             super()._add_stream(wire, local, remote, attempt)
 
     def _find_link(self, hop: PeerName) -> _Link | None:
