@@ -55,7 +55,9 @@ def run_on_terminal(cluster: Cluster, line: str) -> str:
 @pytest.mark.parametrize(
     "line",
     [
-        *("status", "status ipam", "status absent", "status --node absent", "ps", "version", "report -f {{.Version}}"),
+        # Either router may be the default one, since their pods are equally old.
+        *(f"{command} --node node1" for command in ("status", "status ipam", "ps")),
+        *("status absent", "status --node absent", "version", "report -f {{.Version}}"),
         *("doctor", "doctor --json", "doctor --fix", "doctor --absent", "help rmpeer", "reset", "ping absent", "logs"),
         *("npc explain a b 80", "npc explain a absent 80", "npc try absent", "cluster status", "uninstall"),
         # This comes last, since its pods release their addresses only later.
@@ -63,9 +65,10 @@ def run_on_terminal(cluster: Cluster, line: str) -> str:
     ],
 )
 def test_both_plugins_give_the_same_result(site: Cluster, line: str) -> None:
-    result = run_plugin(site, line)
-    assert result == run_plugin(site, line, LATEST_RELEASE)
-    assert result[0] == 0 or not line.startswith("check")
+    code, output = run_plugin(site, line)
+    # That release does not check host ports.
+    assert (code, re.sub(r"(?m)^host port +passed.*\n", "", output)) == run_plugin(site, line, LATEST_RELEASE)
+    assert code == 0 or not line.startswith("check")
 
 
 def test_bundles_have_the_same_files(site: Cluster, tmp_path: Path) -> None:
