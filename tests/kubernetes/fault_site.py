@@ -13,10 +13,12 @@ from lab.kubernetes.cluster import SYSTEM, TIMEOUT_S, Cluster
 from lab.kubernetes.connectivity import SERVICE
 from lab.kubernetes.node import Node
 from lab.kubernetes.pods import HTTP_PORT, Pod
+from lab.kubernetes.product import run_weave
 from lab.kubernetes.settings import API_PORT
 from lab.net import LabError, run
 from lab.router import wait_until
 from linux.netns import run_in_namespace
+from tests.e2e.esp import NO_ESP
 
 TIMEOUT = f"--timeout={TIMEOUT_S:.0f}s"
 _COMMAND = re.compile(r"(?:^|: |, with )((?:apt-get|ip|ip6?tables(?:-save)?|kubectl|mv|nft|sysctl) .*)")
@@ -181,3 +183,10 @@ def _define_proxy(node: Node, settings: str) -> list[dict[str, Any]]:
         {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": files},
         {"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": metadata, "spec": spec},
     ]
+
+
+def list_standing_findings(cluster: Cluster) -> frozenset[str]:
+    """Return the codes of the findings that this machine's kernel causes in a healthy, encrypted cluster."""
+    problem = json.loads(run_weave(cluster.nodes[-1], "report"))["RawSocketGuard"]["Problem"]
+    causes = {"fastdp-unavailable": NO_ESP, "raw-sockets-unguarded": "no cgroup (v2)" in problem}
+    return frozenset(code for code, holds in causes.items() if holds)

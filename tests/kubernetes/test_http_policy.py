@@ -12,6 +12,7 @@ from lab.kubernetes.product import CHART, await_network, install_chart
 from lab.kubernetes.sites import prepare_sites
 from lab.net import run
 from lab.router import wait_until
+from tests.kubernetes.fault_site import list_standing_findings
 from tests.kubernetes.tutorial import TutorialReader
 from tests.weave_py.kubernetes.http_policy.test_lifetime import repeat_calls
 
@@ -83,7 +84,9 @@ def test_http_policy_from_installation_to_removal(start_cluster, tmp_path):
     reader = TutorialReader("policy/http.md", cluster.run, tmp_path, r"\S+T\S+\+00:00")
     reader.follow_sections(until="Find out why")
     await_network(cluster)
-    assert (doctor := cluster.run("kubectl", "weave", "doctor")).returncode == 0, doctor.stdout
+    diagnosis = json.loads(cluster.run("kubectl", "weave", "doctor", "--json").stdout)
+    assert {row["Code"] for row in diagnosis["Findings"]} == list_standing_findings(cluster), diagnosis
+    assert not diagnosis["NotChecked"]
 
     create_namespace(cluster, NAMESPACE)
     misspelt = json.dumps(_POLICY).replace("matchExpressions", "matchExpression")

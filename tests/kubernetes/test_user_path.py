@@ -11,7 +11,7 @@ from lab.kubernetes.pods import await_pod, create_namespace
 from lab.kubernetes.product import await_network, list_offload_options, run_weave
 from tests.e2e.esp import NO_ESP
 from tests.kubernetes import test_faults as faults
-from tests.kubernetes.fault_site import Site
+from tests.kubernetes.fault_site import Site, list_standing_findings
 from tests.kubernetes.test_encryption import await_events, list_routers, watch_pings, write_password
 from tests.kubernetes.test_helm import await_answer
 from tests.kubernetes.test_pages import read_sections
@@ -36,10 +36,7 @@ def site(start_cluster):
     assert done.returncode == 0, done.stderr
     await_network(cluster)
     create_namespace(cluster, NAMESPACE)
-    standing = {"fastdp-unavailable"} if NO_ESP else set()
-    if "no cgroup (v2)" in fetch_report(cluster.nodes[-1])["RawSocketGuard"]["Problem"]:
-        standing.add("raw-sockets-unguarded")
-    return Site(cluster, start_web_pods(cluster, NAMESPACE), frozenset(standing))
+    return Site(cluster, start_web_pods(cluster, NAMESPACE), list_standing_findings(cluster))
 
 
 @pytest.fixture(scope="module")
