@@ -187,6 +187,6 @@ def _define_proxy(node: Node, settings: str) -> list[dict[str, Any]]:
 
 def list_standing_findings(cluster: Cluster) -> frozenset[str]:
     """Return the codes of the findings that this machine's kernel causes in a healthy, encrypted cluster."""
-    problem = json.loads(run_weave(cluster.nodes[-1], "report"))["RawSocketGuard"]["Problem"]
+    problem = json.loads(run_weave(cluster, cluster.nodes[-1], "report"))["RawSocketGuard"]["Problem"]
     causes = {"fastdp-unavailable": NO_ESP, "raw-sockets-unguarded": "no cgroup (v2)" in problem}
     return frozenset(code for code, holds in causes.items() if holds)
