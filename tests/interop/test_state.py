@@ -80,7 +80,8 @@ def test_state_file_survives_import_and_export() -> None:
 def test_leases_survive_migration_and_rollback() -> None:
     """One host runs Weave Net, our router, and Weave Net again. Its neighbour runs Weave Net throughout."""
     with cluster([1, 2], REAL, ipam=RANGE) as testbed:
-        testbed.start(1, [2])
+        # If both dialled, each duplicate connection would count as a termination.
+        testbed.start(1, [])
         testbed.start(2, [1])
         testbed.await_links(mesh_links(2))
         given = {ident: testbed.routers[2].allocate(ident) for ident in ("a", "b")}
@@ -110,7 +111,7 @@ def test_leases_survive_migration_and_rollback() -> None:
         assert len(set(given.values())) == len(given)
         first = testbed.routers[1]
         assert first.allocate("more") not in given.values()
-        assert first.report()["Router"]["TerminationCount"] <= 3, "only our ends and starts cost a connection"
+        assert first.report()["Router"]["TerminationCount"] == 2, "only the two stops cost a connection"
         assert real.stop() == 0
 
         # And once more: the real router's file is the newer one.
