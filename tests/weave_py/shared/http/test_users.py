@@ -94,7 +94,7 @@ class Rotation:
         self.queries = 0
         self.routes = HttpRoutes()
         router: Any = SimpleNamespace(passwords=[b"old"], topology=[1])
-        password_routes.add_routes(self.routes, router, self, StepQueue())  # type: ignore[arg-type]
+        password_routes.add_routes(self.routes, router, self, StepQueue(), lambda: "")  # type: ignore[arg-type]
 
     def query_peers(self) -> None:
         self.queries += 1
