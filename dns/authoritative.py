@@ -252,7 +252,7 @@ class Zone:
         return name[:end] + self.wire if name[end:] == self._hosts else None
 
     def _expand_short_alias(self, name: bytes) -> bytes | None:
-        """Return NAME.DOMAIN for NAME.short.DOMAIN if the former exists, and None for any other name."""
+        """Return NAME.DOMAIN for NAME.short.DOMAIN if NAME.DOMAIN exists, and None for any other name."""
         if not name.endswith(self._short):
             return None
         full = name.removesuffix(self._short) + self.wire

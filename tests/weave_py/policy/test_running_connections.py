@@ -268,8 +268,8 @@ def test_blocked_replies_are_explained_and_pass_once_the_connection_is_allowed_a
     scene.change(Rules(ingress=[{"from": [{"podSelector": {"matchLabels": {"app": "db"}}}]}]))
     connection.await_end()
     for port, is_listed in ((connection.client.getsockname()[1], True), (resolvers.PORT, False)):
-        question = {"ask": "explain", "source": DB, "destination": FRONT, "port": f"{port}/udp"}
-        (answer,) = scene.daemons[0].ask(question)["answer"]
+        request = {"ask": "explain", "source": DB, "destination": FRONT, "port": f"{port}/udp"}
+        (answer,) = scene.daemons[0].ask(request)["answer"]
         assert any("is dropped by table weave_npc_ended" in line for line in answer["text"]) == is_listed
     scene.change(Rules(egress=[{"to": [{"podSelector": {}}], "ports": []}]))
     wait_until("the former server's datagrams pass", connection.passes_reply, _TIMEOUT_S)
