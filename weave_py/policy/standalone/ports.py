@@ -49,7 +49,6 @@ class PortTracker:
         self._wiring = wiring
         self.is_recognised |= bool(wiring.sandboxes)
         self._settle_ports(now)
-        # A pod with a sandbox may have further attachments of any kind, as with Multus.
         recorded = (attached - wiring.foreign_pods) | {one.pod_id for one in wiring.sandboxes}
         self._connected_pods = (self._connected_pods | recorded).intersection(map(identify_pod, pods))
         self._running_pods = {identify_pod(pod) for pod in pods if pod.addresses and not pod.lacks_sandbox}

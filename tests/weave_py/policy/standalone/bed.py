@@ -107,7 +107,8 @@ class Bed:
             return any(one["pod"] == pod and one["addresses"] for one in self.daemon.ask({"ask": "pods"})["answer"])
 
         wait_until(f"{pod} has an address", is_listed, WAIT_S)
-        assert self.daemon.ask({"ask": "check"})["answer"] == []
+        differences = self.daemon.ask({"ask": "check"})["answer"]
+        assert not differences, f"{differences}\n{self.daemon.log}"
 
     def await_problem(self, key: str, kind: str = "degraded") -> str:
         def is_reported() -> bool:

@@ -475,12 +475,14 @@ def test_node_stays_ready_when_a_pod_with_a_second_network_ends(bed: Bed) -> Non
     second = bed.results / "macvlan-net1"
     second.write_text(json.dumps(json.loads(first.read_text()) | {"ifName": "net1", "result": {}}))
     bed.start()
-    first.unlink()
-    second.unlink()
+    # The port goes before its result. A later pod shows that weave-npc has seen each step.
     bed.remove_sandbox(NEW)
-    # A later pod shows that weave-npc has seen all of that.
     bed.add_pod("shop/free", FREE)
     bed.await_pod("shop/free")
+    second.unlink()
+    first.unlink()
+    bed.add_pod("shop/last", THIRD)
+    bed.await_pod("shop/last")
     assert bed.daemon.ready()
 
 
