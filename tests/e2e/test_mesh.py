@@ -22,7 +22,7 @@ ROOT = Path(__file__).parents[2]
 HOLD_PORT = "import socket,time;s=socket.socket(2,2);s.bind(('',6783));print('held',flush=True);time.sleep(60)"
 
 
-@pytest.mark.gate
+@pytest.mark.gate("encrypted")
 @pytest.mark.parametrize("password", [None, "secret"], ids=["plain", "encrypted"])
 def test_full_mesh_carries_all_traffic_over_sleeve(password: str | None) -> None:
     with cluster() as testbed:
@@ -42,7 +42,7 @@ def test_full_mesh_carries_all_traffic_over_sleeve(password: str | None) -> None
         assert testbed.neighbours(1) == {2, 3}
 
 
-@pytest.mark.gate
+@pytest.mark.gate("encrypted")
 @pytest.mark.parametrize("password", [None, "secret"], ids=["plain", "encrypted"])
 def test_chain_relays_all_traffic_over_sleeve(password: str | None) -> None:
     with cluster() as testbed:
@@ -68,7 +68,6 @@ def test_sleeve_works_over_an_ipv6_underlay() -> None:
         assert attrs["mtu"] == 1438 - 20
 
 
-@pytest.mark.gate
 def test_killed_router_rejoins_the_mesh() -> None:
     with cluster() as testbed:
         testbed.start_all(3)

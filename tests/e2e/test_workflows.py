@@ -89,7 +89,6 @@ def test_w06_rmpeer_takes_over_the_ranges_of_a_dead_peer(by_nickname: bool) -> N
         workflows.w06_dead_peer(testbed, 3, dies=3, by_nickname=by_nickname)
 
 
-@pytest.mark.gate
 def test_w07_relaunched_router_keeps_addresses_and_peers() -> None:
     """The router is launched once with a peer list and once with --resume."""
     with cluster(ipam=RANGE, launched=True) as testbed:
@@ -155,7 +154,6 @@ def test_w12_mesh_recovers_from_a_partition() -> None:
         workflows.w12_partition(testbed, alone=3, seconds=90)
 
 
-@pytest.mark.gate
 def test_w13_host_behind_a_firewall_joins_by_dialling_out() -> None:
     """It dials one peer and discovers the others from there."""
     with cluster(ipam=RANGE) as testbed:
@@ -202,7 +200,6 @@ def test_w14_frames_addresses_and_names_cross_a_relay() -> None:
         assert {number: testbed.neighbours(number) for number in links} == links
 
 
-@pytest.mark.gate
 def test_w15_subnets_isolate_containers() -> None:
     """Containers in different subnets do not reach each other, wherever they run; one in both reaches all."""
     one, two = "10.32.1.0/24", "10.32.2.0/24"
@@ -353,7 +350,6 @@ def _names_address(router: Router) -> str:
     return str(router.report()["Exposure"]["NamesAddress"])
 
 
-@pytest.mark.gate
 def test_w18_flushed_firewall_rules_are_restored() -> None:
     """The rules of an exposed host are back within 20 seconds."""
     with cluster(ipam=RANGE) as testbed:

@@ -68,7 +68,7 @@ def build_site(wiring: str) -> Iterator[Site]:
 
 def _list_runs() -> Iterator[Any]:
     for case in CLUSTER_CASES:
-        yield pytest.param(case, Hook.FORWARD, id=case["name"], marks=pytest.mark.gate)
+        yield pytest.param(case, Hook.FORWARD, id=case["name"])
         yield pytest.param(case, Hook.POSTROUTING, id=f"{case['name']}-postrouting")
 
 
