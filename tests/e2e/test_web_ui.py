@@ -135,8 +135,8 @@ def read_address(page):
     return page.run("return Object.fromEntries(new URLSearchParams(location.hash.slice(1)))")
 
 
-def show_time(page, at):
-    page.run("location.hash = arguments[0]", f"#view=links&at={at}")
+def show_time(page, at, place="view=links"):
+    page.run("location.hash = arguments[0]", f"#{place}&at={at}")
     page.wait("that time is shown", lambda: page.run("return document.body.dataset.at") == str(at))
 
 
@@ -205,12 +205,20 @@ def test_past_is_what_the_router_recorded_and_otherwise_no_data(page, site):
 
 
 def test_pods_of_the_past_are_fetched_once(page, site):
+    def list_requests():
+        names = page.run("return performance.getEntriesByType('resource').map((entry) => entry.name)")
+        return [name for name in names if "ui/pods/" in name]
+
+    def shows_pods():
+        show_time(page, int(time.time()), "node=host2")
+        return list_requests()
+
     open_healthy(page, site)
-    page.run("performance.clearResourceTimings(); location.hash = arguments[0]", f"#node=host2&at={int(time.time())}")
+    page.run("performance.setResourceTimingBufferSize(10000)")
+    page.wait("the record has a report of host2, which a new mesh lacks", shows_pods)
     time.sleep(8)
-    names = page.run("return performance.getEntriesByType('resource').map((entry) => entry.name)")
-    requests = [name for name in names if "ui/pods/" in name]
-    assert requests and len(requests) == len(set(requests))
+    requests = list_requests()
+    assert len(requests) == len(set(requests))
 
 
 def test_marks_rows_and_buttons_jump_to_events_and_a_step_is_a_second(page, site):
@@ -453,6 +461,8 @@ def test_phone_shows_results_details_and_the_banner_and_keeps_its_scroll_positio
     page.wait("the details are on the screen", lambda: page.text("#side h2") == "Link" and is_on_screen("#side h2"))
     take_picture(page, "phone-link")
     page.press("Close")
+    # Closing returns the focus to the first column, which scrolls there.
+    page.wait("the details are closed", lambda: page.run("return document.body.dataset.details") == "no")
     page.run("document.querySelector('#stage .scroll').scrollLeft = 150")
     with outage(site, page):
         expect(page, "#stage", "broken")
