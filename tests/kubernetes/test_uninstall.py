@@ -87,7 +87,7 @@ def test_nodes_are_restored_and_their_pods_can_be_deleted(
     )
     installed = describe_node(cluster, cluster.nodes[0])
     assert {"weave", "table inet weave_npc", "/var/lib/weave", "NetworkUnavailable"} <= installed
-    assert any("CNI-DN" in line for line in installed)
+    assert "table inet weave_host_ports" in installed
     image = cluster.get_object("daemonset", "weave-net")["spec"]["template"]["spec"]["containers"][0]["image"]
     assert_bundle_is_complete_and_has_no_password(cluster, tmp_path / "bundle.tar.gz")
     wait_until("the name resolves", lambda: bool(client.fetch(f"{server.name}.shop.weave.local")), TIMEOUT_S, 0.5)
