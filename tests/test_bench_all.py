@@ -116,6 +116,7 @@ class Machine:
         labels = re.findall(r"{0\[(.*?)\]", SUMMARIES.get(part.name, "")) or ["row"]
         rows = [(label, *[self.figure] * 4) for label in labels]
         tables = [quoted.get(name, Table(name, "abcde", rows)) for name in part.regions]
+        tables.append(Table("another-unit", "abcde", [(label, *[7.0] * 4) for label in labels]))
         return "the benchmark failed" if fault == "fail" else Result(tables, "2026-12-27", 1.0), not fault
 
     def run(self, *arguments: str, **faults: str) -> int:

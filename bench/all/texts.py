@@ -3,7 +3,7 @@
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 
-from bench.all.parts import PARTS, SUMMARIES
+from bench.all.parts import PARTS, SUMMARIES, Part
 from bench.all.results import Origin, Result
 from bench.encryption import LOADS, TITLES
 from bench.peers.cases import CASES
@@ -39,7 +39,7 @@ def build_texts(origin: Origin, outcomes: Mapping[str, Result | str], encryption
     for part in PARTS:
         outcome = outcomes[part.name]
         if part.name in SUMMARIES:
-            summaries.append(f"- `{part.command}`: {_summarise(part.name, outcome)}")
+            summaries.append(f"- `{part.command}`: {_summarise(part, outcome)}")
             continue
         for region in part.regions:
             texts[region] = format_table(tables[region]) if isinstance(outcome, Result) else f"Not measured: {outcome}."
@@ -47,11 +47,11 @@ def build_texts(origin: Origin, outcomes: Mapping[str, Result | str], encryption
     return texts | {"summaries": "\n".join(summaries)}
 
 
-def _summarise(name: str, outcome: Result | str) -> str:
+def _summarise(part: Part, outcome: Result | str) -> str:
     if not isinstance(outcome, Result):
         return f"Not measured: {outcome}."
-    rows = {row[0]: [*map(format_value, row)] for table in outcome.tables for row in table.rows}
-    return SUMMARIES[name].format(rows)
+    tables = (table for table in outcome.tables if table.name in part.regions)
+    return SUMMARIES[part.name].format({row[0]: [*map(format_value, row)] for table in tables for row in table.rows})
 
 
 def _describe_run(origin: Origin, results: Sequence[Result]) -> str:
