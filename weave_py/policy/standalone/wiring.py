@@ -52,7 +52,9 @@ class Wiring(NamedTuple):
     faults: tuple[str, ...] = ()
     # The `other_ports` that are wired like pods' ports, but have no attachment.
     unrecorded_ports: frozenset[str] = frozenset()
-    # The IDs of the pods whose attachments are all of another kind. With Multus, a pod has several.
+    # The IDs of the pods with an attachment of a tested plugin, and of those that have only other ones. With Multus, a
+    # pod has several.
+    recorded_pods: frozenset[str] = frozenset()
     foreign_pods: frozenset[str] = frozenset()
 
 
@@ -82,7 +84,7 @@ def read_wiring(networks: Sequence[Network], attachments: Collection[Attachment]
     if len(bridges) > 1:
         faults.append(f"pods are connected in several ways ({', '.join(sorted(bridges))})")
     others = frozenset(link.name for link in links.values() if link.name.startswith(PORT_PREFIX)).difference(sandboxes)
-    connected = {one.pod_id for one in attachments if any(map(is_pod_port_name, set(one.interfaces) - others))}
+    recorded = {one.pod_id for one in attachments if any(map(is_pod_port_name, set(one.interfaces) - others))}
     return Wiring(
         min(bridges, default=""),
         tuple(sandboxes.values()),
@@ -92,7 +94,8 @@ def read_wiring(networks: Sequence[Network], attachments: Collection[Attachment]
         "ipip" in kinds.values(),
         tuple(faults),
         others.intersection(new_ports),
-        frozenset(one.pod_id for one in attachments) - connected,
+        frozenset(recorded),
+        frozenset(one.pod_id for one in attachments) - recorded,
     )
 
 
