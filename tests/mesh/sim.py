@@ -10,8 +10,10 @@ import itertools
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import nullcontext
 from functools import partial
 from random import Random
+from unittest import mock
 
 from mesh.base.config import LIMITS, Limits, MeshConfig
 from mesh.base.errors import MeshError
@@ -302,6 +304,8 @@ class Node:
 
     # Whether it takes entries that another router of the network has decoded already.
     shares_entries = True
+    # Whether it stands for Weave Net, which neither announces extensions nor uses those of its neighbour.
+    is_older = False
 
     def __init__(self, network: Network, number: int, uid: int, **changes: object) -> None:
         self.network = network
@@ -386,7 +390,9 @@ class Node:
         self.run(partial(self._add_stream, ours, local, remote, attempt))
 
     def _add_stream(self, wire: SimWire, local: tuple[str, int], remote: tuple[str, int], attempt: int) -> None:
-        wire.connection = self.router.add_stream(wire, local=local, remote=remote, attempt=attempt)
+        is_plain = self.is_older or (wire.other is not None and wire.other.owner.is_older)
+        with mock.patch("mesh.handshakes.EXTENSION_FEATURES", {}) if is_plain else nullcontext():
+            wire.connection = self.router.add_stream(wire, local=local, remote=remote, attempt=attempt)
 
     def die(self, *, resets: bool = True) -> None:
         """End at once. The kernel `resets` its streams, unless the host lost its power."""

@@ -1,26 +1,15 @@
 """Simulated routers whose only path leads through a Weave Net router, which sends no digests."""
 
-from unittest import mock
-
 import pytest
 
-from mesh.base.extensions import EXTENSION_FEATURES
-from tests.mesh.sim import Network, Node
-
-_WEAVE_NET = 2
-
-
-class _MixedNode(Node):
-    def _add_stream(self, wire, local, remote, attempt):
-        is_plain = _WEAVE_NET in (self.number, wire.other.owner.number)
-        with mock.patch("mesh.handshakes.EXTENSION_FEATURES", {} if is_plain else EXTENSION_FEATURES):
-            super()._add_stream(wire, local, remote, attempt)
+from tests.mesh.sim import Network
 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_restarted_peer_is_known_before_the_periodic_gossip(seed):
     network = Network(seed)
-    first, middle, third, fourth = (network.add_as(_MixedNode, number, discovery=False) for number in (1, 2, 3, 4))
+    first, middle, third, fourth = (network.add(number, discovery=False) for number in (1, 2, 3, 4))
+    middle.is_older = True
     # Weave Net relays what is new to it, and never replies.
     gossip = middle.router._topology_gossip
     gossip.on_gossip = lambda connection, data: gossip._relay_announced(
@@ -35,7 +24,7 @@ def test_restarted_peer_is_known_before_the_periodic_gossip(seed):
     network.clock.run(20 + seed)
 
     first.die()
-    network.add_as(_MixedNode, 1, discovery=False).connect([middle])
+    network.add(1, discovery=False).connect([middle])
     network.clock.run(2)
 
     assert network.agree()

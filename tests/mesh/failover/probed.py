@@ -8,9 +8,7 @@ from collections.abc import Sequence
 from functools import partial
 from itertools import pairwise
 from typing import Any
-from unittest import mock
 
-from mesh.base.extensions import EXTENSION_FEATURES
 from mesh.base.interfaces import ConnectionEvents, ConnectionParams
 from mesh.base.names import PeerName
 from mesh.base.probing import Activity, ProbeKind
@@ -20,7 +18,7 @@ from sleeve.link import ControlTag, build_heartbeat
 from sleeve.probes import SleeveProber, encode_probe, parse_probe
 from tests.mesh.faults import Mesh, Shape
 from tests.mesh.hosts import Host, _Link
-from tests.mesh.sim import Network, SimOverlayConnection, SimWire, _NodeOverlay
+from tests.mesh.sim import Network, SimOverlayConnection, _NodeOverlay
 
 FASTDP, SLEEVE = "fastdp", "sleeve"
 _HEARTBEAT = build_heartbeat(1)
@@ -164,13 +162,6 @@ class ProbedHost(Host):
         self.is_older = number in network.older
         super().__init__(network, number, uid, **changes)
         self.router.attach_overlay(ProbedOverlay(self))
-
-    def _add_stream(self, wire: SimWire, local: tuple[str, int], remote: tuple[str, int], attempt: int) -> None:
-        # Weave Net neither announces extensions nor uses those of its neighbour.
-        assert wire.other is not None
-        is_plain = self.is_older or wire.other.owner.number in self.probed.older
-        with mock.patch("mesh.handshakes.EXTENSION_FEATURES", {} if is_plain else EXTENSION_FEATURES):
-            super()._add_stream(wire, local, remote, attempt)
 
     def _find_link(self, hop: PeerName) -> _Link | None:
         return _ProbedLink(self, hop) if hop in self.router.connections else None
