@@ -218,7 +218,7 @@ def test_pods_of_the_past_are_fetched_once(page, site):
     page.wait("the record has a report of host2, which a new mesh lacks", shows_pods)
     time.sleep(8)
     requests = list_requests()
-    assert len(requests) == len(set(requests))
+    assert requests and len(requests) == len(set(requests))
 
 
 def test_marks_rows_and_buttons_jump_to_events_and_a_step_is_a_second(page, site):

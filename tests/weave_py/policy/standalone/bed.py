@@ -108,7 +108,7 @@ class Bed:
 
         wait_until(f"{pod} has an address", is_listed, WAIT_S)
         differences = self.daemon.ask({"ask": "check"})["answer"]
-        assert not differences, f"{differences}\n{self.daemon.log}"
+        assert differences == [], f"{differences}\n{self.daemon.log}"
 
     def await_problem(self, key: str, kind: str = "degraded") -> str:
         def is_reported() -> bool:
