@@ -160,6 +160,19 @@ def test_exposed_address_of_the_uplink_stays_open_unlike_a_mesh_address_on_the_u
             site.restart()
 
 
+def test_packets_that_direct_routing_leaves_over_are_refused_without_blaming_other_machines():
+    with open_site(fastdp=True) as site:
+        site.restart("--direct-routing=auto")
+        for address, sender in zip(site.laptop.addresses, site.hub.addresses, strict=True):
+            with open_sockets(site.machine.namespace, site.laptop.namespace, address, sender) as (client, server):
+                for _ in range(5):
+                    client.sendto(b"request", (address, PORT))
+                    with pytest.raises(TimeoutError):
+                        server.recv(16)
+        assert site.router.report()["Exposure"]["NotRouted"] == 0
+        assert_refused(site.router, "NotRouted", site.machine, site.laptop, site.laptop.addresses[0])
+
+
 def test_source_in_the_mesh_is_refused_from_the_lan_unless_the_host_routes_it_there():
     with open_site() as site:
         for version in VERSIONS:

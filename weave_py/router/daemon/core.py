@@ -219,6 +219,7 @@ def plan_rules(settings: Settings, *, is_node: bool = False) -> FirewallPlan:
         distrusts_net_raw=is_node or bool(settings.passwords),
         dscp=settings.dscp,
         router_uid=os.geteuid(),
+        routes_directly=settings.direct_routing != "off",
     )
 
 

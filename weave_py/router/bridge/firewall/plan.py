@@ -113,6 +113,8 @@ class FirewallPlan(NamedTuple):
     isolated: frozenset[IPv4Network | IPv6Network] = frozenset()
     # The mesh has jumbo frames although no flag asks for them; see `mss_rules`.
     clamps_mss: bool = False
+    # Peers may send containers' packets over the underlay without a tunnel.
+    routes_directly: bool = False
 
     @property
     def restricts_routing(self) -> bool:

@@ -168,14 +168,14 @@ def _filter_mesh_sources(plan: FirewallPlan) -> Iterator[PlannedRule]:
     """Drop the packets that would pass for those of the mesh (reverse path filter, RFC 3704)."""
     if not _list_confined_networks(plan):
         return
+    # The named counter makes the doctor suggest `route_from`. That admits none of these on a node, since network policy
+    # trusts a pod's address. With direct routing, they are a peer's packets, as for a container that has just ended.
+    refuse = nf.counter() + nf.drop() if plan.is_node or plan.routes_directly else _REFUSE_INBOUND
     if plan.is_node:
-        # No flag admits these, since network policy trusts a pod's address.
-        refuse = nf.counter() + nf.drop()
         # Conntrack has not run yet, so only a packet that has passed the hook OUTPUT has a state.
         is_injected = (nf.in_interface("lo"), nf.ct_state(nf.ConntrackState.INVALID), nf.from_this_host(negate=True))
         yield PlannedRule("written to lo", (*is_injected, refuse))
     else:
-        refuse = _REFUSE_INBOUND
         yield PlannedRule("from this host", (nf.in_interface("lo"), nf.return_to_caller()))
         yield from _pass_named_sources(plan)
     # A load balancer in one of these networks may return a pod's packet unchanged.
