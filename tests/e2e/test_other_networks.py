@@ -170,7 +170,8 @@ def test_packets_that_direct_routing_leaves_over_are_refused_without_blaming_oth
                     with pytest.raises(TimeoutError):
                         server.recv(16)
         assert site.router.report()["Exposure"]["NotRouted"] == 0
-        assert_refused(site.router, "NotRouted", site.machine, site.laptop, site.laptop.addresses[0])
+        rules = run(*inside(site.laptop.namespace, "nft", "list", "chain", "inet", "weave", "off_bridge"))
+        assert "counter packets 10 " in rules
 
 
 def test_source_in_the_mesh_is_refused_from_the_lan_unless_the_host_routes_it_there():

@@ -35,7 +35,6 @@ TUNNEL_MARK, _TUNNEL_PRIORITY = 0x02000000, 0x7E220000
 _LAST = 10_000
 # What an exit does not forward to: private, shared and link-local addresses, which include clouds' metadata services.
 NOT_INTERNET = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "169.254.0.0/16", "fc00::/7")
-_REFUSE_INBOUND = nf.named_counter(INBOUND_COUNTER) + nf.drop()
 
 
 def add_objects(description: Description, plan: FirewallPlan) -> None:
@@ -123,6 +122,14 @@ def _pass_named_sources(plan: FirewallPlan) -> Iterator[PlannedRule]:
         yield PlannedRule(f"from {net}", (nf.ip_source(net), nf.return_to_caller()))
 
 
+def _refuse_machines(plan: FirewallPlan) -> nf.Expression:
+    """Drop a packet of another machine. The named counter makes the doctor suggest `route_from`.
+
+    That would be wrong with direct routing, where a peer's packet for a container that has just ended gets here too.
+    """
+    return (nf.counter() if plan.routes_directly else nf.named_counter(INBOUND_COUNTER)) + nf.drop()
+
+
 def _filter_inbound(plan: FirewallPlan) -> Iterator[PlannedRule]:
     if not plan.restricts_routing:
         return
@@ -132,9 +139,9 @@ def _filter_inbound(plan: FirewallPlan) -> Iterator[PlannedRule]:
     for version, (name, _, source) in _NODES.items() if plan.is_node else ():
         yield PlannedRule(f"from the cluster, IPv{version}", (nf.in_set((source,), name), nf.return_to_caller()))
     for bridge in plan.underlay.bridges:
-        yield PlannedRule(f"from machines on {bridge.name!a}", (nf.in_interface(bridge.name), _REFUSE_INBOUND))
+        yield PlannedRule(f"from machines on {bridge.name!a}", (nf.in_interface(bridge.name), _refuse_machines(plan)))
     yield PlannedRule("from this host's containers", (nf.in_interface_kind("bridge"), nf.return_to_caller()))
-    yield PlannedRule("from other machines", (_REFUSE_INBOUND,))
+    yield PlannedRule("from other machines", (_refuse_machines(plan),))
 
 
 def _filter_outbound(plan: FirewallPlan) -> Iterator[PlannedRule]:
@@ -168,14 +175,14 @@ def _filter_mesh_sources(plan: FirewallPlan) -> Iterator[PlannedRule]:
     """Drop the packets that would pass for those of the mesh (reverse path filter, RFC 3704)."""
     if not _list_confined_networks(plan):
         return
-    # The named counter makes the doctor suggest `route_from`. That admits none of these on a node, since network policy
-    # trusts a pod's address. With direct routing, they are a peer's packets, as for a container that has just ended.
-    refuse = nf.counter() + nf.drop() if plan.is_node or plan.routes_directly else _REFUSE_INBOUND
     if plan.is_node:
+        # No flag admits these, since network policy trusts a pod's address.
+        refuse = nf.counter() + nf.drop()
         # Conntrack has not run yet, so only a packet that has passed the hook OUTPUT has a state.
         is_injected = (nf.in_interface("lo"), nf.ct_state(nf.ConntrackState.INVALID), nf.from_this_host(negate=True))
         yield PlannedRule("written to lo", (*is_injected, refuse))
     else:
+        refuse = _refuse_machines(plan)
         yield PlannedRule("from this host", (nf.in_interface("lo"), nf.return_to_caller()))
         yield from _pass_named_sources(plan)
     # A load balancer in one of these networks may return a pod's packet unchanged.
