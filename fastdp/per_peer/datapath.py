@@ -326,13 +326,13 @@ class PerPeerDataPath(VxlanDataPath):
     def _check_devices(self) -> None:
         """Remove abandoned devices. Have `set_routes` replace deleted ones, and retry what the kernel has refused."""
         self._timer = self.loop.call_later(_DEVICE_CHECK_S, self._check_devices)
+        self._previous_errors, self._errors = self._errors, set()
         for device in list(self._devices.values()):
             if self._is_abandoned(device):
                 self._remove_device(device)
             elif not device.is_changing and not interface_exists(device.ifindex):
                 self._remove_device(device)
                 self.sink.rewrite_tables()
-        self._previous_errors, self._errors = self._errors, set()
         if self._previous_errors:
             self.sink.rewrite_tables()
 
