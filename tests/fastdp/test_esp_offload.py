@@ -5,6 +5,7 @@
 
 import contextlib
 import os
+import re
 import socket
 import subprocess
 import threading
@@ -180,9 +181,11 @@ class TestWithModule:
     def test_cleartext_is_refused_while_the_link_is_admitted(self, lab: OffloadLab) -> None:
         client, server = connect_past_the_device(lab)
         run(*inside(lab.nodes[1].namespace, "sh", "-c", "ip xfrm policy flush; nft delete table inet weave_esp"))
-        client.send(b"clear")
+        client.send(b"clear".ljust(1000))
         assert_lost(server)
-        assert "counter packets 1 " in run(*inside(lab.nodes[2].namespace, "nft", "list chain inet weave_esp clear_in"))
+        # The containers' own small frames, such as router solicitations, are counted too.
+        rules = run(*inside(lab.nodes[2].namespace, "nft", "list chain inet weave_esp clear_in"))
+        assert sum(map(int, re.findall(r"bytes (\d+)", rules))) >= 1000, rules
 
     def test_association_of_another_program_is_refused_while_the_link_is_admitted(self, lab: OffloadLab) -> None:
         client, server = connect_past_the_device(lab)
@@ -206,6 +209,7 @@ class TestWithModule:
         lab.inject(frame[:6] + stranger + frame[12:])
         assert_lost(server)
 
+    @pytest.mark.skipif(KERNEL < (5, 13), reason="this kernel's veth has no GRO: WEAVE_GUEST_KERNEL=bookworm")
     @pytest.mark.parametrize("ttl", [1, 64])
     def test_host_neither_quotes_nor_forwards_its_own_packet_that_is_sent_back(self, lab: OffloadLab, ttl: int) -> None:
         frame = hold_back_frame(lab, connect_past_the_device(lab)[0])
