@@ -19,7 +19,7 @@ from lab.router import Router, peer_name, wait_until, weave
 
 _numbers = itertools.count(1)
 # Timeout in seconds for a router to start. Emulated machines set a longer one.
-_START_TIMEOUT_S = float(os.environ.get("WEAVE_TEST_START", "60"))
+START_TIMEOUT_S = float(os.environ.get("WEAVE_TEST_START", "60"))
 _ASKS_FOR_OFFLOAD = re.compile(r"--(flow-cache|direct-routing)[= ](?!off)")
 
 
@@ -91,7 +91,7 @@ class Cluster:
         router = self.routers[number]
         try:
             wait_until(
-                f"router {number} answers", lambda: router.is_responding() or router.has_exited(), _START_TIMEOUT_S
+                f"router {number} answers", lambda: router.is_responding() or router.has_exited(), START_TIMEOUT_S
             )
         except LabError as error:
             raise LabError(f"{error}; its log ends: {router.log[-600:]}") from error

@@ -15,6 +15,7 @@ from typing import Any
 from lab.net import load_factor, run
 from lab.router import wait_until
 from linux.netns import run_in_namespace
+from tests.clusters import START_TIMEOUT_S
 from tests.weave_py.policy.cases import FIXTURES, PORT, api_pod
 from tests.weave_py.policy.site import Probe, Site
 from tests.weave_py.shared.kube_api.api_server import ApiServer, serving
@@ -22,7 +23,7 @@ from tests.weave_py.shared.kube_api.api_server import ApiServer, serving
 Document = dict[str, Any]
 # The server of the table, a pod that its policy lets in, and one that it does not.
 SERVER, ALLOWED_CLIENT, DENIED_CLIENT = "10.32.1.3", "10.32.1.1", "10.32.3.1"
-_START = 30.0
+_LINGER_TIMEOUT_S = 30.0
 _AS_IN_THE_POD = ("setpriv", "--bounding-set", "-net_raw")
 
 
@@ -50,7 +51,7 @@ class Daemon:
         return self
 
     def await_ready(self) -> None:
-        wait_until(f"weave-npc of {self.node} is ready", lambda: self.ready() or self.ended(), _START)
+        wait_until(f"weave-npc of {self.node} is ready", lambda: self.ready() or self.ended(), START_TIMEOUT_S)
         assert not self.ended(), self.log
 
     def ended(self) -> bool:
@@ -97,7 +98,7 @@ class Daemon:
         def list_lingering() -> tuple[str, ...]:
             return tuple(pod["pod"] for pod in self.ask({"ask": "pods"})["answer"] if pod.get("lingering"))
 
-        wait_until(f"the lingering pods are {pods}", lambda: list_lingering() == pods, _START)
+        wait_until(f"the lingering pods are {pods}", lambda: list_lingering() == pods, _LINGER_TIMEOUT_S)
 
     def ready(self) -> bool:
         with contextlib.suppress(OSError, ValueError):
