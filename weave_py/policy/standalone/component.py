@@ -197,7 +197,7 @@ class StandaloneNetwork(Extension):
     def _survey_node(self, now: float) -> None:
         earlier = self._wiring.tunnel_versions, self._ports.is_unrecognised
         wiring = self._wiring = read_wiring(self._networks, self._watch.attachments, self._wiring.sandboxes)
-        self._ports.update(wiring, self._pods.values(), now)
+        self._ports.update(wiring, {one.pod_id for one in self._watch.attachments}, self._pods.values(), now)
         if self._has_new_nodes or earlier != (wiring.tunnel_versions, self._ports.is_unrecognised):
             self._update_nodes()
         self._record_sandboxes()

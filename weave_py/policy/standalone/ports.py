@@ -44,12 +44,12 @@ class PortTracker:
         """The ports whose CNI result should have been recorded by now."""
         return self.settled & self._wiring.unrecorded_ports
 
-    def update(self, wiring: Wiring, pods: Collection[Pod], now: float) -> None:
-        """Compare the wiring with the node's pods. Raises NftError, OSError."""
+    def update(self, wiring: Wiring, attached: Set[str], pods: Collection[Pod], now: float) -> None:
+        """Compare the wiring with the node's pods, of which the `attached` have a result. Raises NftError, OSError."""
         self._wiring = wiring
         self.is_recognised |= bool(wiring.sandboxes)
         self._settle_ports(now)
-        recorded = wiring.recorded_pods | {one.pod_id for one in wiring.sandboxes}
+        recorded = (attached - wiring.foreign_pods) | {one.pod_id for one in wiring.sandboxes}
         self._connected_pods = (self._connected_pods | recorded).intersection(map(identify_pod, pods))
         self._running_pods = {identify_pod(pod) for pod in pods if pod.addresses and not pod.lacks_sandbox}
         self.missing_pods = self.list_missing_pods(self.settled)

@@ -27,6 +27,7 @@ class Attachment(NamedTuple):
     pod_id: str
     interfaces: list[str]  # the interfaces on the node
     addresses: list[str]
+    is_secondary: bool = False  # a further network, as with Multus
 
 
 def format_pod_id(namespace: str, name: str, uid: str) -> str:
@@ -51,7 +52,8 @@ def parse_result(text: bytes) -> Attachment | None:
         pod_id = format_pod_id(arguments["K8S_POD_NAMESPACE"], arguments["K8S_POD_NAME"], arguments["K8S_POD_UID"])
         interfaces = [str(one["name"]) for one in result.get("interfaces") or () if not one.get("sandbox")]
         addresses = [str(ip_interface(one["address"]).ip) for one in result.get("ips") or ()]
-        return None if document["ifName"] == "lo" else Attachment(pod_id, interfaces, addresses)
+        name = document["ifName"]
+        return None if name == "lo" else Attachment(pod_id, interfaces, addresses, is_secondary=name != "eth0")
     except KeyError, TypeError, ValueError, AttributeError:
         return None
 

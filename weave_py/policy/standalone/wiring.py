@@ -52,9 +52,7 @@ class Wiring(NamedTuple):
     faults: tuple[str, ...] = ()
     # The `other_ports` that are wired like pods' ports, but have no attachment.
     unrecorded_ports: frozenset[str] = frozenset()
-    # The IDs of the pods with an attachment of a tested plugin, and of those that have only other ones. With Multus, a
-    # pod has several.
-    recorded_pods: frozenset[str] = frozenset()
+    # The IDs of the pods with a primary attachment of another kind.
     foreign_pods: frozenset[str] = frozenset()
 
 
@@ -84,7 +82,7 @@ def read_wiring(networks: Sequence[Network], attachments: Collection[Attachment]
     if len(bridges) > 1:
         faults.append(f"pods are connected in several ways ({', '.join(sorted(bridges))})")
     others = frozenset(link.name for link in links.values() if link.name.startswith(PORT_PREFIX)).difference(sandboxes)
-    recorded = {one.pod_id for one in attachments if any(map(is_pod_port_name, set(one.interfaces) - others))}
+    primary = (one for one in attachments if not one.is_secondary)
     return Wiring(
         min(bridges, default=""),
         tuple(sandboxes.values()),
@@ -94,8 +92,7 @@ def read_wiring(networks: Sequence[Network], attachments: Collection[Attachment]
         "ipip" in kinds.values(),
         tuple(faults),
         others.intersection(new_ports),
-        frozenset(recorded),
-        frozenset(one.pod_id for one in attachments) - recorded,
+        frozenset(one.pod_id for one in primary if not any(map(is_pod_port_name, set(one.interfaces) - others))),
     )
 
 

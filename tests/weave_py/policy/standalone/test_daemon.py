@@ -479,11 +479,23 @@ def test_node_stays_ready_when_a_pod_with_a_second_network_ends(bed: Bed) -> Non
     bed.remove_sandbox(NEW)
     bed.add_pod("shop/free", FREE)
     bed.await_pod("shop/free")
-    second.unlink()
     first.unlink()
     bed.add_pod("shop/last", THIRD)
     bed.await_pod("shop/last")
     assert bed.daemon.ready()
+
+
+def test_leftover_result_does_not_hide_a_pod_of_an_untested_plugin(bed: Bed) -> None:
+    bed.add_pod("jail/old", NEW)
+    [leftover] = bed.results.iterdir()
+    bed.remove_sandbox(NEW)
+    result = {"interfaces": [{"name": "cali1234"}], "ips": [{"address": "10.77.0.2/24"}]}
+    (bed.results / "other-eth0").write_text(json.dumps(json.loads(leftover.read_text()) | {"result": result}))
+    bed.put_pod("jail/old", "10.77.0.2")
+    bed.add_pod("shop/free", FREE)
+    bed.start(wait=False)
+    assert "leads to jail/old" in bed.await_problem("network")
+    wait_until("the pod has rules", lambda: "10.77.0.2" in nft(bed.place, "list ruleset"), WAIT_S)
 
 
 @pytest.mark.parametrize("bed", ["ptp"], indirect=True)
