@@ -104,57 +104,14 @@ def start_mesh(kind, *node_flags, without=()):
         yield Mesh(testbed, containers, "vethwe-sleeve" if kind == "sleeve" else "vxlan-6784")
 
 
-@pytest.fixture(scope="module", params=["sleeve", "VXLAN", "direct", pytest.param("ESP", marks=_NEEDS_ESP)])
-def mesh(request):
-    with start_mesh(request.param) as made:
-        yield made
-
-
-@pytest.mark.gate("VXLAN-unicast-send_plainly")
-@pytest.mark.parametrize("send", SENDERS)
-@pytest.mark.parametrize("mac", [None, BROADCAST], ids=["unicast", "flood"])
-def test_frame_that_is_written_to_the_bridge_stays_on_its_node(mesh, send, mac):
-    # Some kernels lose an XDP socket's frame in VXLAN by themselves, so only the counter proves anything there.
-    if send is not raw_senders.send_by_xdp or mesh.tunnel == "vethwe-sleeve":
-        mesh.await_delivery(PLAIN_HOST, send, "weave", mac)
-    before = mesh.count_drops(mesh.tunnel)
-    assert not mesh.delivers(NODE, send, "weave", mac)
-    assert mesh.count_drops(mesh.tunnel) > before
-
-
-@pytest.mark.parametrize("send", SENDERS)
-def test_frame_that_is_written_to_a_device_of_the_tunnel_is_dropped(mesh, send):
-    if send in THROUGH_TC or mesh.tunnel == "vethwe-sleeve":
-        mesh.await_delivery(PLAIN_HOST, send, mesh.tunnel)
-    assert not mesh.delivers(NODE, send, mesh.tunnel)
-
-
-@pytest.mark.parametrize("send", SENDERS)
-def test_tap_devices_pass_no_such_frame_to_the_router(mesh, send):
-    for tap in ["vethwe-sleeve"] if mesh.tunnel == "vethwe-sleeve" else ["vethwe-sleeve", "vethwe-ctl"]:
-        before = mesh.count_drops(tap)
-        assert not mesh.delivers(NODE, send, tap)
-        assert mesh.count_drops(tap) > before
-
-
-def test_source_of_a_pod_is_not_routed_from_the_loopback_interface(mesh):
-    mesh.await_delivery(PLAIN_HOST, raw_senders.send_plainly, "lo", bytes(6))
-    assert not mesh.delivers(NODE, raw_senders.send_plainly, "lo", bytes(6))
-
-
-@pytest.fixture(scope="module")
-def open_mesh():
-    with start_mesh("flow cache") as made:
-        yield made
-
-
-def test_node_still_sends_through_a_port_of_the_bridge(open_mesh):
-    node, container = open_mesh.get_host(NODE), open_mesh.containers[PLAIN_HOST]
-    run("ip", "-n", node, "link", "add", "joined", "up", "master", "weave", "type", "veth", "peer", "name", "near")
-    run("ip", "-n", node, "link", "set", "near", "up")
-    run("ip", "-n", node, "address", "add", "198.51.100.1/24", "dev", "near")
-    run("ip", "-n", container, "address", "add", "198.51.100.2/24", "dev", "ethwe")
-    send_tcp_stream(node, container, "198.51.100.2", 300_000)
+def test_node_still_sends_through_a_port_of_the_bridge():
+    with start_mesh("flow cache") as mesh:
+        node, container = mesh.get_host(NODE), mesh.containers[PLAIN_HOST]
+        run("ip", "-n", node, "link", "add", "joined", "up", "master", "weave", "type", "veth", "peer", "name", "near")
+        run("ip", "-n", node, "link", "set", "near", "up")
+        run("ip", "-n", node, "address", "add", "198.51.100.1/24", "dev", "near")
+        run("ip", "-n", container, "address", "add", "198.51.100.2/24", "dev", "ethwe")
+        send_tcp_stream(node, container, "198.51.100.2", 300_000)
 
 
 @pytest.mark.parametrize("kind", _WITHOUT_PASSWORD)
@@ -211,41 +168,6 @@ def test_network_without_masquerading_is_not_routed_from_the_loopback_interface_
         assert not mesh.delivers(NODE, raw_senders.send_plainly, "lo", bytes(6))
 
 
-def test_source_of_a_pod_is_not_routed_from_the_underlay(mesh):
-    node, host = mesh.get_host(NODE), mesh.get_host(PLAIN_HOST)
-    mesh.await_delivery(PLAIN_HOST, raw_senders.send_plainly, "eth0", get_mac(host), sender=node)
-    assert not mesh.delivers(NODE, raw_senders.send_plainly, "eth0", get_mac(node), sender=host)
-
-
-def test_underlay_within_the_range_of_the_pods_still_reaches_the_node(mesh):
-    for number in (1, 2):
-        run("ip", "-n", mesh.get_host(number), "address", "add", f"10.47.0.{number}/24", "dev", "eth0")
-    wait_until("the node answers", lambda: ping(mesh.get_host(PLAIN_HOST), "10.47.0.1"), TIMEOUT_S)
-
-
-def test_raw_socket_redirects_no_pod(mesh):
-    def send_redirect():
-        with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP) as sock:
-            sock.sendto(b"\5\1" + bytes(34), ("10.32.0.2", 0))
-
-    within(mesh.get_host(PLAIN_HOST), send_redirect)
-    with pytest.raises(PermissionError):
-        within(mesh.get_host(NODE), send_redirect)
-
-
-def test_node_its_router_and_its_pods_still_send(mesh):
-    send_tcp_stream(mesh.get_host(NODE), mesh.containers[2], "10.32.0.2", 300_000)
-    send_tcp_stream(mesh.get_host(NODE), mesh.containers[1], "10.32.0.1", 300_000)
-    mesh.await_delivery(NODE, raw_senders.send_plainly, "ethwe", sender=mesh.containers[NODE])
-    with socket_in(mesh.containers[2], socket.SOCK_RAW, socket.AF_PACKET) as receiver:
-        receiver.bind(("ethwe", 0x0806))
-        receiver.settimeout(TIMEOUT_S)
-        weave(mesh.testbed.underlay.host(NODE), "expose", "10.32.1.9/12")
-        announced = socket.inet_aton("10.32.1.9")
-        wait_until("the gratuitous ARP arrives", lambda: receiver.recv(99).count(announced) == 2, TIMEOUT_S)
-    assert mesh.testbed.routers[NODE].report()["RawSocketGuard"] == {"Problem": ""}
-
-
 def test_guard_outlives_the_router_is_repaired_and_is_removed_from_a_plain_host():
     flood = (NODE, raw_senders.send_past_qdisc, "weave", BROADCAST)
     with start_mesh("VXLAN") as mesh:
@@ -293,3 +215,77 @@ def test_node_without_ebpf_keeps_its_network_and_has_a_finding_if_encrypted(secr
         findings = weave(testbed.underlay.host(NODE), "doctor", check=False)
         assert ("CAP_NET_RAW can have frames encrypted" in findings) == bool(secret)
         assert router.report()["RawSocketGuard"]["Problem"]
+
+
+# This mesh runs until the file ends. Its tests come last, since an emulated guest cannot run two meshes at once.
+@pytest.fixture(scope="module", params=["sleeve", "VXLAN", "direct", pytest.param("ESP", marks=_NEEDS_ESP)])
+def mesh(request):
+    with start_mesh(request.param) as made:
+        yield made
+
+
+@pytest.mark.gate("VXLAN-unicast-send_plainly")
+@pytest.mark.parametrize("send", SENDERS)
+@pytest.mark.parametrize("mac", [None, BROADCAST], ids=["unicast", "flood"])
+def test_frame_that_is_written_to_the_bridge_stays_on_its_node(mesh, send, mac):
+    # Some kernels lose an XDP socket's frame in VXLAN by themselves, so only the counter proves anything there.
+    if send is not raw_senders.send_by_xdp or mesh.tunnel == "vethwe-sleeve":
+        mesh.await_delivery(PLAIN_HOST, send, "weave", mac)
+    before = mesh.count_drops(mesh.tunnel)
+    assert not mesh.delivers(NODE, send, "weave", mac)
+    assert mesh.count_drops(mesh.tunnel) > before
+
+
+@pytest.mark.parametrize("send", SENDERS)
+def test_frame_that_is_written_to_a_device_of_the_tunnel_is_dropped(mesh, send):
+    if send in THROUGH_TC or mesh.tunnel == "vethwe-sleeve":
+        mesh.await_delivery(PLAIN_HOST, send, mesh.tunnel)
+    assert not mesh.delivers(NODE, send, mesh.tunnel)
+
+
+@pytest.mark.parametrize("send", SENDERS)
+def test_tap_devices_pass_no_such_frame_to_the_router(mesh, send):
+    for tap in ["vethwe-sleeve"] if mesh.tunnel == "vethwe-sleeve" else ["vethwe-sleeve", "vethwe-ctl"]:
+        before = mesh.count_drops(tap)
+        assert not mesh.delivers(NODE, send, tap)
+        assert mesh.count_drops(tap) > before
+
+
+def test_source_of_a_pod_is_not_routed_from_the_loopback_interface(mesh):
+    mesh.await_delivery(PLAIN_HOST, raw_senders.send_plainly, "lo", bytes(6))
+    assert not mesh.delivers(NODE, raw_senders.send_plainly, "lo", bytes(6))
+
+
+def test_source_of_a_pod_is_not_routed_from_the_underlay(mesh):
+    node, host = mesh.get_host(NODE), mesh.get_host(PLAIN_HOST)
+    mesh.await_delivery(PLAIN_HOST, raw_senders.send_plainly, "eth0", get_mac(host), sender=node)
+    assert not mesh.delivers(NODE, raw_senders.send_plainly, "eth0", get_mac(node), sender=host)
+
+
+def test_underlay_within_the_range_of_the_pods_still_reaches_the_node(mesh):
+    for number in (1, 2):
+        run("ip", "-n", mesh.get_host(number), "address", "add", f"10.47.0.{number}/24", "dev", "eth0")
+    wait_until("the node answers", lambda: ping(mesh.get_host(PLAIN_HOST), "10.47.0.1"), TIMEOUT_S)
+
+
+def test_raw_socket_redirects_no_pod(mesh):
+    def send_redirect():
+        with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP) as sock:
+            sock.sendto(b"\5\1" + bytes(34), ("10.32.0.2", 0))
+
+    within(mesh.get_host(PLAIN_HOST), send_redirect)
+    with pytest.raises(PermissionError):
+        within(mesh.get_host(NODE), send_redirect)
+
+
+def test_node_its_router_and_its_pods_still_send(mesh):
+    send_tcp_stream(mesh.get_host(NODE), mesh.containers[2], "10.32.0.2", 300_000)
+    send_tcp_stream(mesh.get_host(NODE), mesh.containers[1], "10.32.0.1", 300_000)
+    mesh.await_delivery(NODE, raw_senders.send_plainly, "ethwe", sender=mesh.containers[NODE])
+    with socket_in(mesh.containers[2], socket.SOCK_RAW, socket.AF_PACKET) as receiver:
+        receiver.bind(("ethwe", 0x0806))
+        receiver.settimeout(TIMEOUT_S)
+        weave(mesh.testbed.underlay.host(NODE), "expose", "10.32.1.9/12")
+        announced = socket.inet_aton("10.32.1.9")
+        wait_until("the gratuitous ARP arrives", lambda: receiver.recv(99).count(announced) == 2, TIMEOUT_S)
+    assert mesh.testbed.routers[NODE].report()["RawSocketGuard"] == {"Problem": ""}
