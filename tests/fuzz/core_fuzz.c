@@ -378,7 +378,7 @@ static void from_udp(void)
         memcpy(nonce + 16, datagram + 6, 8);
         if (link_->aegis) {
             session peer = make_aegis_peer(keys[current_key]);
-            CHECK(cipher_open(&peer, &peer.keys, datagram, (uint32_t)size, body));
+            CHECK(cipher_open(&peer, &peer.keys, number, datagram, (uint32_t)size, body));
         } else {
             CHECK(crypto_secretbox_open_easy(body, datagram + 14, (size_t)size - 14, nonce, keys[current_key]) == 0);
         }
