@@ -26,6 +26,7 @@ PLAN = FirewallPlan(
 )
 CHANGES = {
     "clamps_mss": True,
+    "routes_directly": True,
     "dns_servers": ("172.17.0.1", "fd12::1"),
     "local": (ip_network("10.40.0.0/13"),),
     "local6": (ip_network("fd12::a28:0/109"),),
