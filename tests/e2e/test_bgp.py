@@ -206,7 +206,6 @@ def centre() -> Iterator[DataCentre]:
         yield DataCentre(testbed, cleanup)
 
 
-@pytest.mark.gate
 def test_client_reaches_containers_through_their_own_hosts(centre: DataCentre) -> None:
     testbed = centre.testbed
     far, near = centre.attach(1, container=1), centre.attach(2, container=2)

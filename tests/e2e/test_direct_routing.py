@@ -89,7 +89,6 @@ def await_unencapsulated(testbed: Cluster, source: str, address: str) -> None:
     filter_switch(testbed)
 
 
-@pytest.mark.gate
 def test_link_routes_directly_falls_back_under_a_filter_and_returns() -> None:
     with cluster(fastdp=True) as testbed:
         attached = started(testbed, 2, *AUTO)

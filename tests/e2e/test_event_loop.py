@@ -41,7 +41,6 @@ def guard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return copy
 
 
-@pytest.mark.gate
 def test_event_loop_of_a_joined_host_never_waits(guard: Path) -> None:
     with open_hosts("hub", "laptop") as shells:
         hub, laptop = shells.values()

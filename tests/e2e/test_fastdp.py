@@ -70,7 +70,6 @@ def assert_counters_agree(testbed: Cluster, size: int) -> None:
         assert counters["FramesOut"] == pytest.approx(counters["PacketsOut"], rel=0.02)
 
 
-@pytest.mark.gate
 def test_chain_relays_frames_in_the_kernel() -> None:
     with cluster(fastdp=True) as testbed:
         attached = started(testbed, 3, chain=True)

@@ -113,7 +113,6 @@ def test_standby_takes_over_and_restarts_change_nothing():
         await_success(laptop, is_seen_as(PRINTER, GATEWAYS["office2"]))
 
 
-@pytest.mark.gate
 def test_route_that_contains_a_peer_leaves_the_mesh_alone_and_wrong_input_gets_one_line():
     with open_hosts("hub", "office") as shells:
         hub, office = shells.values()

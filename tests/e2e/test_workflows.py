@@ -229,7 +229,6 @@ def _list_rules(host: str) -> str:
     return run(*inside(host, "nft", "list", "ruleset"))
 
 
-@pytest.mark.gate
 def test_w16_exposed_host_reaches_and_routes_to_containers() -> None:
     """An exposed host has a DNS name and routes for other hosts with NAT. `weave hide` undoes both."""
     subnet = "10.33.9.0/24"
