@@ -16,18 +16,19 @@ from typing import NamedTuple
 
 from linux.privileges import limit_capabilities
 
+# It has the addresses of the pod's status. The result of another interface, as with Multus, says nothing about them.
+_PRIMARY_INTERFACE = "eth0"
 _POLL_S = 0.05
 # Files are written in place, and timestamps are coarse. So the directory is also read without a sign of change.
 _POLLS_PER_SCAN = 20
 
 
 class Attachment(NamedTuple):
-    """A pod's connection to a network."""
+    """A pod's connection to its primary network."""
 
     pod_id: str
     interfaces: list[str]  # the interfaces on the node
     addresses: list[str]
-    is_secondary: bool = False  # a further network, as with Multus
 
 
 def format_pod_id(namespace: str, name: str, uid: str) -> str:
@@ -45,15 +46,14 @@ def parse_pod_id(pod_id: str) -> tuple[tuple[str, str], str]:
 
 
 def parse_result(text: bytes) -> Attachment | None:
-    """Return None for a loopback interface, and for anything but a pod's result. Raises ValueError if incomplete."""
+    """Return None for anything but the result of a pod's primary interface. Raises ValueError if incomplete."""
     document = json.loads(text)
     try:
         arguments, result = dict(document["cniArgs"]), document["result"]
         pod_id = format_pod_id(arguments["K8S_POD_NAMESPACE"], arguments["K8S_POD_NAME"], arguments["K8S_POD_UID"])
         interfaces = [str(one["name"]) for one in result.get("interfaces") or () if not one.get("sandbox")]
         addresses = [str(ip_interface(one["address"]).ip) for one in result.get("ips") or ()]
-        name = document["ifName"]
-        return None if name == "lo" else Attachment(pod_id, interfaces, addresses, is_secondary=name != "eth0")
+        return Attachment(pod_id, interfaces, addresses) if document["ifName"] == _PRIMARY_INTERFACE else None
     except KeyError, TypeError, ValueError, AttributeError:
         return None
 

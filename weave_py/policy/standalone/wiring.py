@@ -52,7 +52,7 @@ class Wiring(NamedTuple):
     faults: tuple[str, ...] = ()
     # The `other_ports` that are wired like pods' ports, but have no attachment.
     unrecorded_ports: frozenset[str] = frozenset()
-    # The IDs of the pods with a primary attachment of another kind.
+    # The IDs of the pods with an attachment of another kind.
     foreign_pods: frozenset[str] = frozenset()
 
 
@@ -82,7 +82,6 @@ def read_wiring(networks: Sequence[Network], attachments: Collection[Attachment]
     if len(bridges) > 1:
         faults.append(f"pods are connected in several ways ({', '.join(sorted(bridges))})")
     others = frozenset(link.name for link in links.values() if link.name.startswith(PORT_PREFIX)).difference(sandboxes)
-    primary = (one for one in attachments if not one.is_secondary)
     return Wiring(
         min(bridges, default=""),
         tuple(sandboxes.values()),
@@ -92,7 +91,7 @@ def read_wiring(networks: Sequence[Network], attachments: Collection[Attachment]
         "ipip" in kinds.values(),
         tuple(faults),
         others.intersection(new_ports),
-        frozenset(one.pod_id for one in primary if not any(map(is_pod_port_name, set(one.interfaces) - others))),
+        frozenset(one.pod_id for one in attachments if not any(map(is_pod_port_name, set(one.interfaces) - others))),
     )
 
 

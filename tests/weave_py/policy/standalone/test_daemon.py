@@ -485,16 +485,22 @@ def test_node_stays_ready_when_a_pod_with_a_second_network_ends(bed: Bed) -> Non
     assert bed.daemon.ready()
 
 
-def test_leftover_result_does_not_hide_a_pod_of_an_untested_plugin(bed: Bed) -> None:
+@pytest.mark.parametrize(("tested", "problem"), [("leftover", "network"), ("second interface", "cni-results")])
+def test_result_of_a_tested_plugin_does_not_hide_a_pod_of_an_untested_one(bed: Bed, tested: str, problem: str) -> None:
     bed.add_pod("jail/old", NEW)
-    [leftover] = bed.results.iterdir()
-    bed.remove_sandbox(NEW)
+    [file] = bed.results.iterdir()
+    document = json.loads(file.read_text())
+    if tested == "leftover":
+        bed.remove_sandbox(NEW)
+    else:
+        file.write_text(json.dumps(document | {"ifName": "net1"}))
     result = {"interfaces": [{"name": "cali1234"}], "ips": [{"address": "10.77.0.2/24"}]}
-    (bed.results / "other-eth0").write_text(json.dumps(json.loads(leftover.read_text()) | {"result": result}))
+    (bed.results / "other-eth0").write_text(json.dumps(document | {"result": result}))
     bed.put_pod("jail/old", "10.77.0.2")
     bed.add_pod("shop/free", FREE)
     bed.start(wait=False)
-    assert "leads to jail/old" in bed.await_problem("network")
+    assert ("leads to jail/old" if tested == "leftover" else "recorded no pod") in bed.await_problem(problem)
+    assert not bed.daemon.ready()
     wait_until("the pod has rules", lambda: "10.77.0.2" in nft(bed.place, "list ruleset"), WAIT_S)
 
 

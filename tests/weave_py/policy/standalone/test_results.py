@@ -11,7 +11,8 @@ def test_result_counts_once_it_is_complete_and_of_a_pod(tmp_path: Path) -> None:
     result = {"interfaces": interfaces, "ips": [{"address": "10.0.0.2/24"}]}
     arguments = [["K8S_POD_NAMESPACE", "shop"], ["K8S_POD_NAME", "web"], ["K8S_POD_UID", "a"]]
     of_pod = {"ifName": "eth0", "cniArgs": arguments, "result": result}
-    for number, other in enumerate((of_pod | {"ifName": "lo"}, of_pod | {"cniArgs": None}, result, [], 1)):
+    of_other_interfaces = of_pod | {"ifName": "lo"}, of_pod | {"ifName": "net1"}
+    for number, other in enumerate((*of_other_interfaces, of_pod | {"cniArgs": None}, result, [], 1)):
         (tmp_path / str(number)).write_text(json.dumps(other))
     (tmp_path / "pod").touch()
     known = read_results(tmp_path, {})
