@@ -16,7 +16,9 @@ from mesh.topology.peers import PeerEntry, Topology
 from tests.mesh.sim import Network
 
 DEGREE = 16
-KNOWN_WITHIN = 5.0
+ROUTED_WITHIN_S = 5.0
+# After a change, routers add their missing links in rounds of about two seconds, and each round changes entries again.
+SETTLED_WITHIN_S = 30.0
 
 
 def formed(count: int) -> Network:
@@ -32,21 +34,32 @@ def formed(count: int) -> Network:
     return network
 
 
+def check_convergence(network: Network) -> None:
+    """Every router soon knows exactly the running peers and has routes to them, and later all topologies are equal."""
+    names, routers = network.nodes.keys(), [node.router for node in network.nodes.values()]
+
+    def is_routed() -> bool:
+        return all(router.topology.names() == names == router.routes.unicast.keys() for router in routers)
+
+    assert network.clock.run(ROUTED_WITHIN_S, is_routed)
+    network.clock.run(SETTLED_WITHIN_S - ROUTED_WITHIN_S)
+    assert network.agree()
+
+
+# The larger mesh is sparse. Forming one of 1,000 routers would take most of the time that a part of the tier has.
 @pytest.mark.release
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("count", [150, pytest.param(1000, marks=pytest.mark.release)])
+@pytest.mark.parametrize("count", [150, 600])
 def test_join_and_loss_of_a_tenth_of_peers_reach_every_router(count: int) -> None:
     network = formed(count)
     degrees = [len(node.router.connections) for node in network.nodes.values()]
     assert min(degrees) >= DEGREE - 2
     assert sorted(degrees)[count // 2] <= 2 * DEGREE
     network.add(count + 1, mesh_degree=DEGREE, conn_limit=0).connect([network.nodes[1]])
-    # The new router dials its neighbours in rounds, and all topologies are equal only briefly between two of them.
-    assert network.clock.run(KNOWN_WITHIN, network.agree, check=0.02)
-    network.clock.run(40)
+    check_convergence(network)
     for number in network.rng.sample(sorted(network.nodes), count // 10):
         network.nodes[number].die()
-    assert network.clock.run(KNOWN_WITHIN, network.agree)
+    check_convergence(network)
 
 
 @pytest.mark.release
