@@ -16,6 +16,7 @@ _CHECKS = ("ruff check --quiet .", "ruff format --quiet --check .", "mypy --no-e
 # A cluster starves beside other tests, and chaos has fixed time limits.
 CLUSTER_TESTS, _CHAOS_TESTS = "tests/kubernetes", "tests/e2e/test_chaos.py"
 _GATE = ("--tier=gate", "--strict-skips")
+_COLLECTION = "pytest --release --collect-only -qq"
 _ESP_TEST = "tests/e2e/test_esp.py::test_encrypted_link_carries_traffic_in_the_kernel"
 
 
@@ -92,12 +93,17 @@ def _run_check(command: str) -> str:
 
 
 def _run_quick_beside_downloads() -> bool:
-    """The stage `images` repeats these preparations, and reports their failure."""
+    """The stage `images` repeats these preparations, and reports their failure.
+
+    Collecting all tiers first finds release tests that a change has broken. It also compiles each test module once,
+    which in a new clone every worker would do at the same time.
+    """
     with ThreadPoolExecutor(3) as pool:
         pool.submit(_prepare_system)
         pool.submit(_prepare_package)
         pool.submit(_prepare_cluster, "--without-previous")
-        return run_quick_stage("--strict-skips")
+        print(complaint := _run_check(_COLLECTION), end="", flush=True)
+        return not complaint and run_quick_stage("--strict-skips")
 
 
 def _prepare_gate() -> bool:

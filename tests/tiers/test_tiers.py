@@ -90,14 +90,6 @@ def test_stage_or_part_that_only_skips_fails(run_pytest, option, code):
     assert run_pytest(f"def test_it(): pytest.skip({ALLOWED_SKIPS[0]!r})", option)[0] == code
 
 
-@pytest.mark.gate
-def test_release_tier_can_be_collected():
-    """The other tiers do not import its files, and would not notice one that a change has broken."""
-    command = [sys.executable, "-m", "pytest", "--release", "--collect-only", "-qq", "--assert=plain"]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout[-4000:] + done.stderr
-
-
 def test_failed_stage_fails_the_run_and_only_the_quick_one_ends_it(capsys):
     assert not run_stages({"hosts": lambda: False, "cluster": lambda: True})
     assert "== cluster" in capsys.readouterr().out
