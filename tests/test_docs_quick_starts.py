@@ -48,7 +48,7 @@ def test_quick_start_for_kubernetes_has_the_commands_that_run_on_a_cluster() -> 
     assert set(commands) <= set((ROOT / "docs/kubernetes/install.md").read_text().splitlines())
 
 
-@pytest.mark.gate
+@pytest.mark.release
 def test_tutorial_works_as_written() -> None:
     with open_hosts("host1", "host2", "host3") as shells:
         follow_session((ROOT / "docs/hosts/tutorial.md").read_text(), shells)

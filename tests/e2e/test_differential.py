@@ -9,7 +9,6 @@ from tests.test_differential import FIXED_SEEDS, run_differential
 
 @pytest.mark.root
 @pytest.mark.timeout(1200)
-@pytest.mark.gate("first ten")
 @pytest.mark.parametrize("seeds", [FIXED_SEEDS[:10], FIXED_SEEDS[10:]], ids=["first ten", "others"])
 def test_fixed_seeds_show_no_difference(seeds):
     done = run_differential(*map(str, seeds))

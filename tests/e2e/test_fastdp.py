@@ -32,7 +32,6 @@ from tests.traffic import assert_all_traffic_passes
 from weave_py.router.bridge.device import MAX_TAP_MTU
 
 
-@pytest.mark.gate
 def test_full_mesh_carries_and_counts_all_traffic_in_the_kernel() -> None:
     with cluster(fastdp=True) as testbed:
         attached = started(testbed, 3)

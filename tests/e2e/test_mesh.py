@@ -22,7 +22,6 @@ ROOT = Path(__file__).parents[2]
 HOLD_PORT = "import socket,time;s=socket.socket(2,2);s.bind(('',6783));print('held',flush=True);time.sleep(60)"
 
 
-@pytest.mark.gate("encrypted")
 @pytest.mark.parametrize("password", [None, "secret"], ids=["plain", "encrypted"])
 def test_full_mesh_carries_all_traffic_over_sleeve(password: str | None) -> None:
     with cluster() as testbed:

@@ -19,7 +19,6 @@ from mesh.nat.status import TRANSLATED_REASON
 LIMIT_S = 20.0
 
 
-@pytest.mark.gate("encrypted")
 @pytest.mark.parametrize(
     ("password", "fastdp", "nat"),
     [(PASSWORD, True, None), (None, False, None), (None, True, None), (PASSWORD, True, Nat.PORT_PRESERVING)],

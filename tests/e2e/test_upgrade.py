@@ -213,7 +213,7 @@ def is_caching(router: Router) -> bool:
     return bool(cache["Protocols"] and cache["Ports"])
 
 
-@pytest.mark.gate
+@pytest.mark.gate("fastdp")
 @pytest.mark.parametrize("password", [None, "secret"], ids=["fastdp", "encrypted-sleeve"])
 def test_rolling_upgrade_and_rollback_keep_traffic_and_state(password: str | None) -> None:
     earlier = require_release(LATEST_RELEASE)

@@ -67,7 +67,6 @@ def test_w04_observers_get_space_and_return_it_on_reset() -> None:
         workflows.w04_autoscaling(testbed, 4)
 
 
-@pytest.mark.gate
 def test_w05_reset_peer_leaves_its_ranges_to_another() -> None:
     """After `weave reset` and `weave forget`, no range is unreachable.
 

@@ -76,7 +76,7 @@ def finish(process: subprocess.Popen[str], stdin: str = "") -> tuple[int, str, s
 
 
 @pytest.mark.root
-@pytest.mark.gate
+@pytest.mark.release
 class TestUnderOldestPython:
     def test_same_bytes_are_packed(self, python: Path) -> None:
         code = "from lab.build_plugin import *; assert pack_zipapp() == ZIPAPP.read_bytes()"
