@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from linux.privileges import limit_capabilities
 
-# It has the addresses of the pod's status. The result of another interface, as with Multus, says nothing about them.
+# A pod's status reports the addresses of this interface only. Multus can add others.
 _PRIMARY_INTERFACE = "eth0"
 _POLL_S = 0.05
 # Files are written in place, and timestamps are coarse. So the directory is also read without a sign of change.

@@ -485,8 +485,11 @@ def test_node_stays_ready_when_a_pod_with_a_second_network_ends(bed: Bed) -> Non
     assert bed.daemon.ready()
 
 
-@pytest.mark.parametrize(("tested", "problem"), [("leftover", "network"), ("second interface", "cni-results")])
-def test_result_of_a_tested_plugin_does_not_hide_a_pod_of_an_untested_one(bed: Bed, tested: str, problem: str) -> None:
+@pytest.mark.parametrize(
+    ("tested", "problem", "message"),
+    [("leftover", "network", "leads to jail/old"), ("second interface", "cni-results", "recorded no pod")],
+)
+def test_result_of_a_tested_plugin_does_not_hide_a_pod_of_an_untested_one(bed: Bed, tested, problem, message) -> None:
     bed.add_pod("jail/old", NEW)
     [file] = bed.results.iterdir()
     document = json.loads(file.read_text())
@@ -499,7 +502,7 @@ def test_result_of_a_tested_plugin_does_not_hide_a_pod_of_an_untested_one(bed: B
     bed.put_pod("jail/old", "10.77.0.2")
     bed.add_pod("shop/free", FREE)
     bed.start(wait=False)
-    assert ("leads to jail/old" if tested == "leftover" else "recorded no pod") in bed.await_problem(problem)
+    assert message in bed.await_problem(problem)
     assert not bed.daemon.ready()
     wait_until("the pod has rules", lambda: "10.77.0.2" in nft(bed.place, "list ruleset"), WAIT_S)
 
