@@ -277,6 +277,9 @@ class StateCollector:
         # that answers no echoes, use TCP's minimum.
         tcp_rtt = smoothed_rtt if peer in self.round_trips else min_rtt
         round_trip = min(self.round_trips.get(peer, math.inf), tcp_rtt / 1e6)
+        # A sleeping link has no echoes. An update for the noise in TCP's estimate would cost traffic on every link.
+        if connection.is_asleep and peer in self._statistics:
+            round_trip = self._statistics[peer][0]
         lost_segments = self._measure_loss(peer, _Sample(now, 0, 0, retransmitted, segments))
         # Probes take the frames' way, so TCP counts only for a link that has none.
         loss = lost_segments if link.loss is None else lost_probes

@@ -9,6 +9,7 @@ from mesh.base.names import PeerName, format_peer_name
 from tests.mesh.sim import Network
 from tests.weave_py.router.monitor.synthetic import SyntheticMesh
 from weave_py.router.monitor.changes import diff_states
+from weave_py.router.monitor.collect import _TCP_INFO
 from weave_py.router.monitor.diagnosis import diagnose_mesh
 from weave_py.router.monitor.paths import describe_route, trace_route
 from weave_py.router.monitor.relay_metrics import parse_metrics
@@ -89,6 +90,21 @@ def test_routers_choose_the_near_relay_by_what_nodes_report():
         assert trace_route(monitors[1].list_nodes(), PeerName(3), PeerName(4)) == [3, 2, 4]
 
     asyncio.run(simulate())
+
+
+@pytest.mark.parametrize(("is_asleep", "reported"), [(False, 0.02), (True, 0.08)])
+async def test_only_a_link_that_is_awake_follows_tcps_round_trip_time(is_asleep, reported):
+    network = Network()
+    node, other = network.add(1), network.add(2)
+    node.connect([other])
+    assert network.clock.run(10, network.agree)
+    collector = add_monitor(network, node).collector
+    collector.round_trips[PeerName(2)] = 0.1
+    for now, microseconds in enumerate((80_000, 20_000)):
+        collector._sources.service.tcp_info = lambda _, rtt=microseconds: _TCP_INFO.pack(rtt, 0, rtt, 0)
+        fields = collector.collect_fields(now, measure=True)
+        node.router.connections[PeerName(2)].is_asleep = is_asleep
+    assert fields[f"rate:{format_peer_name(PeerName(2))}"][0] == reported
 
 
 @pytest.mark.parametrize(
