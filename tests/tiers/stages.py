@@ -112,25 +112,19 @@ def _prepare_gate() -> bool:
         return _prepare_cluster("--without-previous") and system.result() and package.result()
 
 
-def _run_hosts_beside_guest_build() -> bool:
-    """These tests often wait. The next stage repeats the build, and reports its failure."""
-    with ThreadPoolExecutor(1) as pool:
-        pool.submit(_run, "chrt", "--idle", "0", "script/test-guest", "--prepare")
-        return run_tests(_GATE)
-
-
-def _run_chaos_and_guest() -> bool:
-    """Chaos mostly waits, so the guest uses the idle time."""
+def _run_chaos_and_cluster_beside_guest() -> bool:
+    """Chaos and the cluster mostly wait, so the guest is built and run in their idle time."""
     command = ("chrt", "--idle", "0", "script/test-guest", "--strict-skips", _ESP_TEST)
     with ThreadPoolExecutor(1) as pool:
         guest = pool.submit(_run, *command, variables={"WEAVE_GUEST_PACKAGE": "1"})
-        return all((run_tests([*_GATE, _CHAOS_TESTS]), guest.result()))
+        chaos = run_tests([*_GATE, _CHAOS_TESTS])
+        cluster = _run_pytest(*_GATE, "--exitfirst", "--durations=5", CLUSTER_TESTS, workers=0)
+        return all((chaos, cluster, guest.result()))
 
 
 GATE: dict[str, Stage] = {
     "quick": _run_quick_beside_downloads,
     "images": _prepare_gate,
-    "hosts": _run_hosts_beside_guest_build,
-    "chaos-and-guest": _run_chaos_and_guest,
-    "cluster": lambda: _run_pytest(*_GATE, "--exitfirst", "--durations=5", CLUSTER_TESTS, workers=0),
+    "hosts": lambda: run_tests(_GATE),
+    "chaos-cluster-guest": _run_chaos_and_cluster_beside_guest,
 }
