@@ -50,7 +50,7 @@ VARYING = r"\d+(\.\d+){3}|\d+ +\d+[sm] ago|Of \d+|(?<=<!doctype html>).*"
 
 
 @contextlib.contextmanager
-def open_tutorial(cluster: Cluster, directory: Path) -> Iterator[TutorialReader]:
+def _open_tutorial(cluster: Cluster, directory: Path) -> Iterator[TutorialReader]:
     """Provide the CRD, and a web server at the addresses that the lab gives for example.com and example.org."""
     crd = Path(REAL_CRD).read_text() if REAL_CRD else json.dumps(SCHEMALESS_CRD)
     (directory / f"{_GROUP}_{_PLURAL}.yaml").write_text(crd)
@@ -64,7 +64,7 @@ def open_tutorial(cluster: Cluster, directory: Path) -> Iterator[TutorialReader]
 
 
 def test_tutorial_works_as_written(cluster: Cluster, tmp_path: Path) -> None:
-    with open_tutorial(cluster, tmp_path) as reader:
+    with _open_tutorial(cluster, tmp_path) as reader:
         *sections, last = reader.list_remaining_sections()
         reader.follow_sections(until=sections[-1])
         caches = [json.loads(run_weave(cluster, node, "report"))["FlowCache"] for node in cluster.nodes]

@@ -16,7 +16,6 @@ from tests.kubernetes.test_encryption import await_events, list_routers, watch_p
 from tests.kubernetes.test_helm import await_answer
 from tests.kubernetes.test_pages import read_sections
 from tests.kubernetes.test_recovery import fetch_report, reboot_node
-from tests.kubernetes.test_tutorial import open_tutorial
 from tests.kubernetes.traffic import expect_undisturbed_traffic, start_isolated_pod
 from tests.kubernetes.tutorial import TutorialReader
 
@@ -60,11 +59,6 @@ def test_doctor_and_network_check_find_no_fault(site):
     site.await_findings(set(), everywhere=True)
     done = site.cluster.run("kubectl", "weave", "check", f"--timeout={TIMEOUT_S:.0f}s", timeout=2 * TIMEOUT_S)
     assert done.returncode == 0 and re.search(r"weave\.local +passed", done.stdout), done.stdout + done.stderr
-
-
-def test_policy_tutorial_works_as_written(site, tmp_path):
-    with open_tutorial(site.cluster, tmp_path) as reader:
-        reader.follow_sections(until=reader.list_remaining_sections()[-1])
 
 
 def test_rolling_update_keeps_connections_and_turns_http_policy_on(site, isolated, tmp_path):

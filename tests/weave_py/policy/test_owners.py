@@ -375,7 +375,7 @@ def test_sandbox_whose_add_was_missed_is_adopted_although_an_earlier_one_is_reco
     assert place.probe(second, near.addresses, False)
 
 
-@pytest.mark.gate
+@pytest.mark.gate("True")
 @pytest.mark.parametrize("has_policies", [False, True])
 def test_peers_get_the_last_data_and_the_fin_of_a_deleted_pod(place: Place, has_policies: bool) -> None:
     objects, all_pods = place.server.objects, [{"namespaceSelector": {}}]

@@ -120,7 +120,6 @@ def test_table_on_the_node_lasts_as_long_as_its_proxies(shop):
     wait_until("it is removed", lambda: not has_table(), 60)
 
 
-@pytest.mark.gate
 def test_redirected_probe_passes_or_causes_an_event(shop):
     def list_paths():
         events = (one for one in shop.api.objects.all("events") if one["reason"] == "HTTPProbeRefused")
