@@ -49,7 +49,6 @@ def run_on_host(commands: str) -> None:
     assert done.returncode == 0, done.stderr[-2000:]
 
 
-@pytest.mark.gate
 @pytest.mark.parametrize("commands", pages())
 def test_commands(commands: str) -> None:
     run_on_host(commands)

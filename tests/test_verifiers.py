@@ -19,7 +19,6 @@ def load_in_guest(*arguments):
     return subprocess.run([ROOT / "script/test-verifiers", *arguments], capture_output=True, text=True, check=False)
 
 
-@pytest.mark.gate("5.10")
 @pytest.mark.parametrize("kernel", ["5.10", "6.1", "6.12"])
 def test_kernel_loads_every_program(kernel):
     done = load_in_guest(kernel)
