@@ -111,7 +111,7 @@ class PeerStates:
         """A peer has left the topology."""
         if name in self._removed:
             self.on_removed(name)
-        elif name in self.silent:
+        elif name in self.silent and not self.is_restarting(name):
             self._drop_peer(name)
         else:
             self._away[name] = self._scheduler.now() + self._timing.restart_grace

@@ -4,7 +4,7 @@ from socket import SOCK_DGRAM
 
 import pytest
 
-from lab.net import load_factor
+from lab.net import load_factor, run
 from lab.releases import LATEST_RELEASE
 from lab.request_load import RequestLoad
 from lab.router import socket_in, wait_until
@@ -63,6 +63,20 @@ def test_replacing_routers_with_esp_fails_no_request(in_udp: bool) -> None:
                 replace_routers(testbed, *numbers)
                 wait_until("the kernel encrypts", is_in_kernel, 60, 1.0)
         assert_no_failure(load)
+
+
+@pytest.mark.parametrize("crashes", [False, True], ids=["stop on sleeve", "crash on fastdp"])
+def test_names_of_an_absent_router_outlast_the_reports_of_its_peers(crashes: bool) -> None:
+    def has_left() -> bool:
+        return [len(router.report()["Router"]["Peers"]) for router in testbed.routers.values()] == [2, 2]
+
+    with named_mesh([None] * 3, password=None, fastdp=crashes) as (testbed, (one, two, three)):
+        wait_until("all links use fastdp", lambda: not crashes or all_fast(testbed), 60)
+        with RequestLoad((one, two, three)):
+            pass
+        testbed.routers.pop(2).stop(kill=crashes)
+        wait_until("host 2 has left the topology", has_left, 30, 0.05)
+        assert all(run(*peer.enter, "dig", "+short", f"@{peer.name_server}", two.name) for peer in (one, three))
 
 
 def test_frames_that_wait_for_one_router_outlast_the_restart_of_their_own() -> None:

@@ -54,6 +54,17 @@ def test_silent_peer_stays_gone_until_its_kernel_answers():
     assert states.read_state(PEER) is PeerState.ROUTER_AWAY
 
 
+def test_silent_peer_that_says_goodbye_gets_the_grace():
+    """A router that is short of CPU time may be found silent just before its restart."""
+    network, states, dropped = start_pair()
+    states.silent = {PEER}
+    network.nodes[2].router.say_goodbye()
+    network.clock.run(0.5)
+    network.nodes[2].die()
+    network.clock.run(5)
+    assert (states.read_state(PEER), dropped) == (PeerState.ROUTER_AWAY, [])
+
+
 @pytest.mark.parametrize("delay", [0, 1], ids=["reset", "rmpeer"])
 def test_removed_peer_gets_no_grace(delay):
     network, states, dropped = start_pair()

@@ -64,7 +64,10 @@ class SilentPeers:
         router = self._router
         # A link that has lost only UDP may be withdrawn from the topology, but its peer answers.
         answering = router.neighbours.keys() - list_stalled_neighbours(router)
-        router.states.silent = silent = _find_unreached(router.topology, answering, self._read_fields)
+        if silent := _find_unreached(router.topology, answering, self._read_fields):
+            # A router that has stopped stays in the topology for a moment without links. It has not fallen silent.
+            silent -= _find_unreached(router.topology, {*router.neighbours, *router.states.silent}, lambda name: {})
+        router.states.silent = silent
         # A silent peer may leave the topology before that is confirmed.
         recent, reached = self.list_unconfirmed(), router.topology.names()
         self._silent_at = {name: self._silent_at.get(name, router.now()) for name in silent | (recent - reached)}

@@ -71,6 +71,17 @@ def test_owner_of_addresses_is_shown_from_the_moment_that_it_leaves_the_topology
     assert summarize(monitor) == "2 nodes, 1 link: 1 node gone"
 
 
+@pytest.mark.parametrize("says_goodbye", [False, True])
+def test_router_that_stops_is_away_however_often_its_peers_report(says_goodbye):
+    mesh, monitors = start_mesh()
+    if says_goodbye:
+        mesh.nodes[LAPTOP].router.say_goodbye()
+        mesh.clock.run(0.05)
+    mesh.nodes[LAPTOP].die()
+    assert not mesh.clock.run(5, lambda: any(monitors[n].absent.report_silent_peers() for n in mesh.nodes), 0.05)
+    assert [node.router.states.list_away() for node in mesh.nodes.values()] == [[LAPTOP]] * 2
+
+
 def list_missed(monitor):
     monitor.absent.report_silent_peers()
     return [peer["Name"] for peer in monitor.absent.report_absent_peers() if peer["Missed"]]
