@@ -14,6 +14,8 @@ CONFIGURATION = "find /etc/weave /etc/default/weave -type f ! -name '*.pending' 
 OBJECTS = "ls -AI weave /etc; ls -A /var/lib; ip -brief link; nft list tables"
 # A running router changes its own objects, so its pid stands for them.
 EVERYTHING = f"{CONFIGURATION}; cat /run/weave/weaver.pid || ({OBJECTS})"
+# An entry's version is left out, since it rises whenever the owner reports its free addresses.
+RANGES = "weave report -f '{{range .IPAM.Entries}}{{.Token}} {{.Size}} {{.Peer}} {{.Nickname}},{{end}}'; echo"
 
 
 @pytest.fixture
@@ -105,9 +107,9 @@ def test_failed_command_prints_why_and_leaves_a_new_host_as_it_was(hosts: Hosts)
     expect_refusal(laptop, (line := invite(hub, "laptop")) + " --host 192.168.1.99", "192.168.1.99")
     expect_refusal(third, line, "is used up")
     run_ok(laptop, line)
-    ranges = run_ok(hub, "weave report -f '{{json .IPAM.Entries}}'; echo")
+    ranges = run_ok(hub, RANGES)
     expect_refusal(third, invite(hub, "laptop"), "each host needs a token")
-    assert run_ok(hub, "weave report -f '{{json .IPAM.Entries}}'; echo") == ranges
+    assert run_ok(hub, RANGES) == ranges and "laptop" in ranges
     await_ping(hub, "laptop")
 
 
