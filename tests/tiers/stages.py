@@ -15,6 +15,8 @@ _WORKERS = 3 * len(os.sched_getaffinity(0))
 _CHECKS = ("ruff check --quiet .", "ruff format --quiet --check .", "mypy --no-error-summary", "lint-imports --no-logo")
 # A cluster starves beside other tests, and chaos has fixed time limits.
 CLUSTER_TESTS, _CHAOS_TESTS = "tests/kubernetes", "tests/e2e/test_chaos.py"
+# These tests fail if a router takes too long to start. Each worker would also boot three hosts of its own.
+_RESTART_TESTS = "tests/e2e/test_restart_hosts.py"
 _GATE = ("--tier=gate", "--strict-skips")
 _COLLECTION = "pytest --release --collect-only -qq"
 _ESP_TEST = "tests/e2e/test_esp.py::test_encrypted_link_carries_traffic_in_the_kernel"
@@ -66,7 +68,8 @@ def run_tests(arguments: Sequence[str], variables: Mapping[str, str] | None = No
     if _imports(arguments, "tests.matrix.package") and not _prepare_package():
         return False
     alone = (f"--ignore={CLUSTER_TESTS}", f"--ignore={_CHAOS_TESTS}")
-    return _run_pytest(*alone, *arguments, workers=_WORKERS, variables=variables)
+    workers = 0 if any(_RESTART_TESTS in argument for argument in arguments) else _WORKERS
+    return _run_pytest(*alone, *arguments, workers=workers, variables=variables)
 
 
 def run_part(part: Part, option: str) -> bool:
