@@ -27,14 +27,13 @@ def format_stalled_key(peer: PeerName) -> str:
 
 
 def _find_unreached(
-    topology: Topology, answering: set[PeerName], read_fields: Callable[[PeerName], Fields]
+    topology: Topology, peers: set[PeerName], start: set[PeerName], read_fields: Callable[[PeerName], Fields]
 ) -> set[PeerName]:
-    """The peers to which every path has a stalled link. The paths begin at the `answering` neighbours.
+    """Those of the peers to which no path leads from `start`, over links among them that are not stalled.
 
     The search ends once all peers are reached, so in a healthy full mesh it decodes no other node's state.
     """
-    unreached = set(topology.names()) - {topology.ourself.name} - answering
-    queue = deque(answering)
+    unreached, queue = peers - start, deque(start)
     while queue and unreached:
         entry = topology.get(queue.popleft())
         if entry is not None and (linked := unreached.intersection(entry.links)):
@@ -43,6 +42,25 @@ def _find_unreached(
             unreached.difference_update(reached)
             queue.extend(reached)
     return unreached
+
+
+def _find_silent(router: Router, read_fields: Callable[[PeerName], Fields]) -> set[PeerName]:
+    """The unreached peers to which a link has stalled, and the peers behind them.
+
+    A router that has stopped is unreached too until it leaves the topology, but its links were closed.
+    """
+    topology, names = router.topology, set(router.topology.names())
+    # A link that has lost only UDP may be withdrawn from the topology, but its peer answers.
+    answering = router.neighbours.keys() - list_stalled_neighbours(router)
+    unreached = _find_unreached(topology, names - {router.ourself}, answering, read_fields)
+    silent = {name for name in unreached if name in router.neighbours or name in router.states.silent}
+    reached, distant = names - unreached, set()
+    for entry in filter(None, map(topology.get, unreached - silent)):
+        if not (witnesses := reached.intersection(entry.links)):
+            distant.add(entry.name)
+        elif any(format_stalled_key(entry.name) in read_fields(witness) for witness in witnesses):
+            silent.add(entry.name)
+    return silent | (distant - _find_unreached(topology, distant, silent, lambda name: {}))
 
 
 class SilentPeers:
@@ -62,12 +80,7 @@ class SilentPeers:
     def refresh(self) -> set[PeerName]:
         """Find the silent peers, record them in the peers' states, and return them."""
         router = self._router
-        # A link that has lost only UDP may be withdrawn from the topology, but its peer answers.
-        answering = router.neighbours.keys() - list_stalled_neighbours(router)
-        if silent := _find_unreached(router.topology, answering, self._read_fields):
-            # A router that has stopped stays in the topology for a moment without links. It has not fallen silent.
-            silent -= _find_unreached(router.topology, {*router.neighbours, *router.states.silent}, lambda name: {})
-        router.states.silent = silent
+        router.states.silent = silent = _find_silent(router, self._read_fields)
         # A silent peer may leave the topology before that is confirmed.
         recent, reached = self.list_unconfirmed(), router.topology.names()
         self._silent_at = {name: self._silent_at.get(name, router.now()) for name in silent | (recent - reached)}

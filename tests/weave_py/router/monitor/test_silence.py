@@ -23,9 +23,9 @@ HUB, OFFICE, LAPTOP = 1, 2, 3
 SLEEPER = make_path("direct")["Peer"]
 
 
-def start_mesh():
-    """Return a full mesh with traffic on every link, and its monitors by number."""
-    mesh = ProbedMesh()
+def start_mesh(shape=Shape.FULL, size=3):
+    """Return a mesh with traffic on every link, and its monitors by number."""
+    mesh = ProbedMesh(shape, size)
     monitors = {number: add_monitor(mesh, node) for number, node in mesh.nodes.items()}
     for pair in permutations(mesh.nodes, 2):
         mesh.stream(*pair, answered=False)
@@ -33,9 +33,13 @@ def start_mesh():
     return mesh, monitors
 
 
-def isolate(mesh, number):
+def cut_cable(mesh, number):
     for other in mesh.nodes.keys() - {number}:
         mesh.cut(number, other)
+
+
+def isolate(mesh, number):
+    cut_cable(mesh, number)
     mesh.clock.run(10)
     assert all(len(node.router.topology) == 3 for node in mesh.nodes.values()), "no connection has timed out"
 
@@ -80,6 +84,26 @@ def test_router_that_stops_is_away_however_often_its_peers_report(says_goodbye):
     mesh.nodes[LAPTOP].die()
     assert not mesh.clock.run(5, lambda: any(monitors[n].absent.report_silent_peers() for n in mesh.nodes), 0.05)
     assert [node.router.states.list_away() for node in mesh.nodes.values()] == [[LAPTOP]] * 2
+
+
+def test_router_that_stops_is_not_silent_although_a_dead_host_lists_a_link_to_it():
+    mesh, monitors = start_mesh(size=4)
+    cut_cable(mesh, 4)
+    mesh.clock.run(10)
+    mesh.nodes[LAPTOP].die()
+    assert not mesh.clock.run(5, lambda: monitors[HUB].absent.silent.refresh() != {4}, 0.05)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(("shape", "silent"), [(Shape.RING, {3}), (Shape.CHAIN, {3, 4, 5})], ids=["ring", "chain"])
+def test_distant_dead_relay_is_silent_with_the_hosts_that_depend_on_it(shape, silent):
+    """In the ring, its neighbours withdraw their links to it, since they have a detour."""
+    mesh, monitors = start_mesh(shape, 5)
+    cut_cable(mesh, 3)
+    assert mesh.clock.run(10, lambda: monitors[HUB].absent.silent.refresh() == silent)
+    assert not mesh.clock.run(
+        10, lambda: monitors[HUB].absent.silent.refresh() != silent & mesh.nodes[HUB].router.names()
+    )
 
 
 def list_missed(monitor):
