@@ -225,11 +225,14 @@ def test_marks_rows_and_buttons_jump_to_events_and_a_step_is_a_second(page, site
     open_healthy(page, site, "#view=events")
     with outage(site, page):
         expect(page, "#stage", "✕ connections: the host host2")
+        # A row leads to at most three seconds after its event, so the outage must last that long.
+        time.sleep(3)
     expect(page, "#side", "No problems")
     row = "//tr[td[2] = '\u2013' and td[1] = 'host1' and contains(td[3], '✕ connections: the host host2')]//a"
-    page.driver.find_element(By.XPATH, row).click()
+    # A new event moves each row's contents to the next element, so one script must find the link and follow it.
+    page.run("document.evaluate(arguments[0], document).iterateNext().click()", row)
     page.wait("the row shows the outage", lambda: page.text("#past") and "host2" in page.text("#side"))
-    # A row leads to two seconds after its event, and the buttons stop only at times that have passed.
+    # The buttons stop only at times that have passed.
     page.wait("that time has passed", lambda: page.text(".slider output") not in ("0 s ago", "1 s ago", "2 s ago"))
     at = int(read_address(page)["at"])
     page.press("Previous event")
