@@ -300,7 +300,8 @@ async def test_events_cost_the_same_beside_few_and_many_containers(host):
     def count_line(frame, event, argument):
         if not any(folder in frame.f_code.co_filename for folder in ("/weave_py/router/containers/", "/dns/")):
             return None
-        costs[-1] += 1
+        # The speed of threads decides how often a coroutine is resumed, and how much the journal has written.
+        costs[-1] += event == "line" and not frame.f_code.co_filename.endswith("/dns/journal.py")
         return count_line
 
     for others in (2, 40):
