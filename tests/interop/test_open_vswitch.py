@@ -16,7 +16,7 @@ from fastdp.timing import TIMING
 from lab.capture import PacketCounts, capture_packets
 from lab.net import inside, load_factor, run
 from lab.router import wait_until
-from lab.traffic import ping, run_echo_session
+from lab.traffic import EchoSession, ping, run_echo_session
 from tests.clusters import Cluster, chain_links, cluster, mesh_links
 from tests.e2e.esp import MARK, NO_ESP, policies, send_marked, states
 from tests.e2e.fast_links import all_fast, fastdp, paths
@@ -36,6 +36,8 @@ PASSWORDS = pytest.mark.parametrize(
     ids=["plain", "encrypted"],
 )
 SIZE = 300_000
+# After a long outage, TCP retransmits up to two minutes later. Source: Linux, TCP_RTO_MAX.
+_RESUMPTION_S = 150
 
 
 @contextlib.contextmanager
@@ -57,6 +59,12 @@ def attach_all(testbed: Cluster) -> dict[int, str]:
     attached = {number: testbed.container(number) for number in testbed.routers}
     testbed.await_routes()
     return attached
+
+
+def _await_exchanges(*sessions: EchoSession) -> None:
+    """Wait until each connection has carried new data."""
+    goals = [partial(session.has_exchanged, session.exchanges + 50) for session in sessions]
+    wait_until("the connections carry data", lambda: all(is_reached() for is_reached in goals), _RESUMPTION_S)
 
 
 def stays_fast(testbed: Cluster, links: dict[int, set[int]]) -> None:
@@ -133,7 +141,7 @@ def test_tcp_survives_a_killed_router(victim: int) -> None:
             run_echo_session(attached[1], attached[2], "10.32.0.2") as mixed,
             run_echo_session(attached[2], attached[3], "10.32.0.3") as own,
         ):
-            wait_until("both talk", lambda: mixed.has_exchanged(50) and own.has_exchanged(50), 60)
+            _await_exchanges(mixed, own)
             testbed.routers[victim].stop(kill=True)
             died = time.monotonic()
             time.sleep(2)
@@ -141,8 +149,7 @@ def test_tcp_survives_a_killed_router(victim: int) -> None:
             testbed.await_links(mesh_links(3), 120)
             away = time.monotonic() - died
             wait_until("all links use fastdp", lambda: all_fast(testbed), 120)
-            wanted = (mixed.exchanges + 50, own.exchanges + 50)
-            wait_until("both go on", lambda: mixed.has_exchanged(wanted[0]) and own.has_exchanged(wanted[1]), 120)
+            _await_exchanges(mixed, own)
         print(
             f"away {away:.1f} s; longest gaps: with 2.8 {mixed.longest_gap:.1f} s, between ours {own.longest_gap:.1f} s"
         )
@@ -160,6 +167,7 @@ def test_migration_from_open_vswitch_and_rollback_keep_connections(password: str
         host = testbed.underlay.host(1).namespace
         reach = partial(ping, attached[1], "10.32.0.2")
         with run_echo_session(attached[1], attached[2], "10.32.0.2") as talk:
+            _await_exchanges(talk)
             testbed.routers[1].stop(kill=True)
             testbed.foreign = frozenset({2})
             testbed.start(1, [2], password=password)
@@ -171,6 +179,7 @@ def test_migration_from_open_vswitch_and_rollback_keep_connections(password: str
                 assert states(testbed, 1) == 2 and "0x20000" not in run("ip", "-n", host, "xfrm", "policy")
             wait_until("2.8's rules are gone", lambda: "WEAVE" not in _list_rules(host), 60)
             assert_all_traffic_passes(attached, SIZE)
+            _await_exchanges(talk)
 
             output = testbed.routers[1].weave(
                 "stop", "--hand-back", "--db-prefix", str(testbed.routers[1].directory / "weave")
@@ -184,8 +193,7 @@ def test_migration_from_open_vswitch_and_rollback_keep_connections(password: str
             testbed.await_links(mesh_links(2))
             wait_until("both ends use fastdp", lambda: all_fast(testbed), 90)
             wait_until("they reach each other", reach, 60)
-            more = talk.exchanges + 20
-            wait_until("the connection goes on", lambda: talk.has_exchanged(more), 90)
+            _await_exchanges(talk)
         assert_all_traffic_passes(attached, SIZE)
 
 
