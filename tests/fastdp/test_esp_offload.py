@@ -71,11 +71,14 @@ def shared_lab() -> Iterator[OffloadLab]:
         wait_until("the module is unused", lambda: not subprocess.call(("rmmod", "esp4_offload")), PATIENCE_S)
 
 
+def remove_keys(lab: OffloadLab, number: int) -> None:
+    run(*inside(lab.nodes[number].namespace, "ip", "xfrm", "state", "flush"))
+
+
 def set_keys(lab: OffloadLab, number: int, inbound_reqid: int = REQID) -> None:
     """Do what `Ipsec` does for a link."""
     local, remote = f"10.99.0.{number}", f"10.99.0.{3 - number}"
     spi = esp.PLAIN_SPIS[0]
-    run(*inside(lab.nodes[number].namespace, "ip", "xfrm", "state", "flush"))
 
     def install() -> None:
         EspTable().ensure({PORT}, {remote}, {})
@@ -92,6 +95,10 @@ def set_keys(lab: OffloadLab, number: int, inbound_reqid: int = REQID) -> None:
 @pytest.fixture
 def lab(shared_lab: OffloadLab) -> OffloadLab:
     shared_lab.reset()
+    # All tests use the same key. A frame of an old association, such as a container's ARP probe, would use up its
+    # sequence number in the other host's new one, so both hosts lose their keys first.
+    for number in shared_lab.nodes:
+        remove_keys(shared_lab, number)
     for number in shared_lab.nodes:
         set_keys(shared_lab, number)
     return shared_lab
@@ -189,6 +196,7 @@ class TestWithModule:
 
     def test_association_of_another_program_is_refused_while_the_link_is_admitted(self, lab: OffloadLab) -> None:
         client, server = connect_past_the_device(lab)
+        remove_keys(lab, 2)
         set_keys(lab, 2, inbound_reqid=7)
         client.send(b"foreign")
         assert_lost(server)
