@@ -27,7 +27,7 @@ class Endpoint(NamedTuple):
 
     enter: Sequence[str]  # the command prefix that runs a program in its network namespace
     name: str
-    name_server: str
+    name_server: str  # if empty, the names of the other endpoints are addresses
 
 
 class RequestLoad:
@@ -126,7 +126,7 @@ class _Client:
     def request(self, name: str, kind: str) -> None:
         started, step = time.monotonic(), "look-up"
         try:
-            address = self._look_up(name)
+            address = self._look_up(name) if self._name_server else name
             step = kind
             if kind == "datagram":
                 self._exchange_datagram((address, _PORT), _PAYLOAD)

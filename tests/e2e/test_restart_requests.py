@@ -4,9 +4,9 @@ from socket import SOCK_DGRAM
 
 import pytest
 
-from lab.net import load_factor, run
+from lab.net import inside, load_factor, run
 from lab.releases import LATEST_RELEASE
-from lab.request_load import RequestLoad
+from lab.request_load import Endpoint, RequestLoad
 from lab.router import socket_in, wait_until
 from tests.clusters import Cluster
 from tests.e2e.esp import NO_ESP
@@ -21,6 +21,11 @@ pytestmark = pytest.mark.timeout(1500)
 def assert_no_failure(load: RequestLoad) -> None:
     print(f"{load.sent} requests, the slowest in {load.longest_delay:.2f} s")
     assert load.sent > 100 and not load.failures
+
+
+def get_address(testbed: Cluster, number: int) -> str:
+    (cidr,) = testbed.routers[number].list_allocations()[testbed.underlay.container(number)]
+    return cidr.partition("/")[0]
 
 
 @pytest.mark.parametrize("sleeve", ["", "python"], ids=["default", "python"])
@@ -55,9 +60,11 @@ def test_replacing_routers_with_esp_fails_no_request(in_udp: bool) -> None:
         links = [link["ESP"] for number in (1, 2) for link in fastdp(testbed, number)["Links"] or ()]
         return all_fast(testbed) and [link["ReceivesInUDP"] for link in links] == [in_udp] * 2
 
-    with named_mesh([None] * 2, fastdp=True, prepare=drop_esp) as (testbed, endpoints):
+    with named_mesh([None] * 2, fastdp=True, prepare=drop_esp) as (testbed, _):
         wait_until("the kernel encrypts", is_in_kernel, 60, 1.0)
-        # An emulated guest is too slow for more requests, and for the usual timeout.
+        # An emulated guest is too slow for more requests, and for the usual timeout. Its routers may also take longer
+        # to reconnect than a query waits for their names, so only the tests above look names up.
+        endpoints = [Endpoint(inside(testbed.underlay.container(n)), get_address(testbed, n), "") for n in (1, 2)]
         with RequestLoad(endpoints, rate=6, timeout=60) as load:
             for numbers in ([1], [2], [1, 2]):
                 replace_routers(testbed, *numbers)
@@ -84,9 +91,8 @@ def test_frames_that_wait_for_one_router_outlast_the_restart_of_their_own() -> N
         with RequestLoad(endpoints):
             pass
         one, two = (testbed.underlay.container(number) for number in (1, 2))
-        (cidr,) = testbed.routers[2].list_allocations()[two]
         with socket_in(one, SOCK_DGRAM) as sender, socket_in(two, SOCK_DGRAM) as receiver:
-            receiver.bind((cidr.partition("/")[0], 0))
+            receiver.bind((get_address(testbed, 2), 0))
             receiver.settimeout(30)
             testbed.routers[2].stop()
             for serial in range(20):
