@@ -55,6 +55,12 @@ def _add_container(testbed: Cluster, number: int) -> Endpoint:
     return Endpoint(inside(container.namespace), name, address.partition("/")[0])
 
 
+def get_address(testbed: Cluster, number: int) -> str:
+    """Return the address that a host's router has allocated to its container."""
+    (cidr,) = testbed.routers[number].list_allocations()[testbed.underlay.container(number)]
+    return cidr.partition("/")[0]
+
+
 def replace_routers(testbed: Cluster, *numbers: int) -> None:
     """Replace these routers at the same time, each in the quickest way that it has, and wait for all links."""
 
@@ -69,8 +75,8 @@ def replace_routers(testbed: Cluster, *numbers: int) -> None:
             previous.stop()
             router = start_router(testbed, number, previous.password)
             # Weave Net forgets names, and learns those of its own containers from Docker.
-            address = router.list_allocations()[namespace := testbed.underlay.container(number)][0].partition("/")[0]
-            router.add_name(f"web{number}.weave.local", namespace, address)
+            namespace = testbed.underlay.container(number)
+            router.add_name(f"web{number}.weave.local", namespace, get_address(testbed, number))
 
     # `weave launch --replace` sets this variable. It does not wait long enough for a router in an emulated guest.
     with mock.patch.dict(os.environ, WEAVE_REPLACE="1"), ThreadPoolExecutor(len(numbers)) as pool:

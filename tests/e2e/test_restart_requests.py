@@ -11,7 +11,7 @@ from lab.router import socket_in, wait_until
 from tests.clusters import Cluster
 from tests.e2e.esp import NO_ESP
 from tests.e2e.fast_links import all_fast, fastdp
-from tests.e2e.restarts import named_mesh, replace_routers, start_router
+from tests.e2e.restarts import get_address, named_mesh, replace_routers, start_router
 from tests.e2e.test_esp_in_udp import DROP_ESP, set_firewall
 from tests.releases import require_release
 
@@ -21,11 +21,6 @@ pytestmark = pytest.mark.timeout(1500)
 def assert_no_failure(load: RequestLoad) -> None:
     print(f"{load.sent} requests, the slowest in {load.longest_delay:.2f} s")
     assert load.sent > 100 and not load.failures
-
-
-def get_address(testbed: Cluster, number: int) -> str:
-    (cidr,) = testbed.routers[number].list_allocations()[testbed.underlay.container(number)]
-    return cidr.partition("/")[0]
 
 
 @pytest.mark.parametrize("sleeve", ["", "python"], ids=["default", "python"])
@@ -63,7 +58,7 @@ def test_replacing_routers_with_esp_fails_no_request(in_udp: bool) -> None:
     with named_mesh([None] * 2, fastdp=True, prepare=drop_esp) as (testbed, _):
         wait_until("the kernel encrypts", is_in_kernel, 60, 1.0)
         # An emulated guest is too slow for more requests, and for the usual timeout. Its routers may also take longer
-        # to reconnect than a query waits for their names, so only the tests above look names up.
+        # to reconnect than a query waits for their names, so only the tests above resolve names.
         endpoints = [Endpoint(inside(testbed.underlay.container(n)), get_address(testbed, n), "") for n in (1, 2)]
         with RequestLoad(endpoints, rate=6, timeout=60) as load:
             for numbers in ([1], [2], [1, 2]):
