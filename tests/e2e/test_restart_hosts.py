@@ -75,6 +75,8 @@ def assert_restarts_fail_no_request(hosts: Hosts, restart: Callable[[Machine], o
         for _ in range(RESTARTS):
             machines.append(machines.pop(0))
             restart_and_check(machines[0])
+            # A router has started before its links work. Until then, its requests would wait for the next restart too.
+            await_links(hosts)
             list(pool.map(restart_and_check, machines[1:]))
             await_links(hosts)
     print(f"{load.sent} requests, the slowest in {load.longest_delay:.2f} s")
