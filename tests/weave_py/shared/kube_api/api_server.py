@@ -108,6 +108,7 @@ class ApiServer:
     _faults: list[_Fault] = field(default_factory=list)
     _watches: Watches = field(default_factory=Watches)
     _runner: web.AppRunner | None = None
+    _listener: socket.socket | None = None
     _held: asyncio.Event = field(default_factory=asyncio.Event)
 
     # --- controls for tests ---
@@ -180,7 +181,7 @@ class ApiServer:
         application.router.add_route("*", "/{path:.*}", self._handle_request)
         self._runner = web.AppRunner(application, access_log=None, shutdown_timeout=0.1, handler_cancellation=True)
         await self._runner.setup()
-        sock = self.sock or socket.create_server(self.bind)
+        sock = self._listener = self.sock or socket.create_server(self.bind)
         if sock.getsockname()[1] == 0:
             sock.bind(self.bind)
         await web.SockSite(self._runner, sock, ssl_context=self.tls).start()
@@ -191,7 +192,10 @@ class ApiServer:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        assert self._runner is not None
+        assert self._runner is not None and self._listener is not None
+        # asyncio creates the transport of an accepted connection one turn later, and fails if the server is closed.
+        asyncio.get_running_loop().remove_reader(self._listener)
+        await asyncio.sleep(0)
         self._held.set()
         self._watches.order(lambda watch: watch.end())
         await self._runner.cleanup()

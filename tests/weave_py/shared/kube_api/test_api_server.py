@@ -3,8 +3,12 @@
 Not compared is what only a whole cluster does: spec fields that admission fills in, what a kubelet writes.
 """
 
+import asyncio
+import contextlib
 import json
+import socket
 from typing import Any
+from urllib.parse import urlsplit
 
 import aiohttp
 import pytest
@@ -289,3 +293,15 @@ def test_server_answers_from_its_own_thread() -> None:
         assert server.objects.get("nodes", "n")["kind"] == "Node"
         with pytest.raises(StatusError):
             server.objects.get("nodes", "m")
+
+
+@pytest.mark.parametrize("turns", range(5))
+async def test_server_ends_cleanly_at_each_step_of_accepting_a_connection(turns: int) -> None:
+    async with ApiServer() as server:
+        client = socket.create_connection(("127.0.0.1", urlsplit(server.url).port))
+        for _ in range(turns):
+            await asyncio.sleep(0)
+    with client, contextlib.suppress(ConnectionResetError):
+        client.setblocking(False)
+        async with asyncio.timeout(30):
+            assert await asyncio.get_running_loop().sock_recv(client, 1) == b""
