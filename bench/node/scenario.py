@@ -331,7 +331,8 @@ class Scenario:
 
     async def _reach_all_nodes(self) -> None:
         """Begin the exchanges with all nodes, and return once each has had two."""
-        servers = [min(remote.pods) for remote in self._remotes.values()]
+        # The newest pod of a node is the last to be replaced.
+        servers = [max(remote.pods) for remote in self._remotes.values()]
         exchanges, turns = traffic.Exchanges(self._local_pods[0], servers, self._node.macs), itertools.cycle(servers)
 
         async def exchange(server: Pod) -> None:
