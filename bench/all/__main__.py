@@ -1,6 +1,6 @@
 """Runs the benchmarks of docs/performance.md, and writes their tables into that page and README.md.
 
-    WEAVE_NET_ROUTER=... WEAVE_NET_PLUGIN=... script/bench all      about 40 minutes; the machine should be idle
+    WEAVE_NET_ROUTER=... WEAVE_NET_PLUGIN=... script/bench all      about an hour; the machine should be idle
     script/bench all --quick [PART...]      try the parts in a tiny form; writes and saves nothing
     script/bench all --again sleeve         measure that part again, and keep the results of the others
 
